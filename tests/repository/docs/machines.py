@@ -24,7 +24,7 @@ from raftkit_core.testing.ports import free_ports
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 BLOCK = re.compile(r"^(?P<indent> *)```console\n(?P<body>.*?)^(?P=indent)```$", re.DOTALL | re.MULTILINE)
 PLACE = re.compile(r"\bon (each machine|n\d)\b", re.IGNORECASE)
-INSTALLS = ("umask 022 && /opt/raftkit/bin/pip ", "chown ")
+INSTALLS = ("umask 022 && /opt/raftkit/bin/pip ",)
 PROGRAM = Path(sys.executable).with_name("raftkit")
 
 

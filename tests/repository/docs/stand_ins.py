@@ -73,6 +73,8 @@ def install_node():
     with (home / "raftkit.toml").open("a") as settings:
         settings.write(PATIENT)
     (machine / UNITS / "raftkit.service").write_text((home / "raftkit.service").read_text())
+    if user := os.environ.get("SERVICE_USER"):
+        subprocess.run(["chown", "-R", f"{user}:{user}", home], check=True)  # as StateDirectory= does, only once
     systemctl("start", "raftkit")
 
 
@@ -86,13 +88,22 @@ def systemctl(verb, *words):
         start(unit, log)
 
 
+def as_service_user(home):
+    """The service may read everything, because Python may be in root's home. So check the owners of its files here."""
+    if not (user := os.environ.get("SERVICE_USER")):
+        return []
+    assert [path for path in home.rglob("*") if path.stat().st_uid != int(user)] == []
+    reading = "--inh-caps=+dac_read_search --ambient-caps=+dac_read_search --securebits=+no_setuid_fixup"
+    return f"setpriv --reuid={user} --regid={user} --clear-groups {reading}".split()
+
+
 def start(unit, log):
     """Start a service, and wait until it listens."""
     settings = dict(re.findall(r"(?m)^(\w+)=(.*)", unit))
     with log.open("w") as output:
         fcntl.flock(output, fcntl.LOCK_EX)
         process = subprocess.Popen(
-            shlex.split(settings["ExecStart"]),
+            [*as_service_user(Path(settings["WorkingDirectory"])), *shlex.split(settings["ExecStart"])],
             cwd=settings["WorkingDirectory"],
             env=os.environ | dict(re.findall(r"(?m)^Environment=(\w+)=(.*)", unit)),
             stdin=subprocess.DEVNULL,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -49,6 +50,8 @@ def test_three_machines_are_set_up_and_restarted(tmp_path: Path) -> None:
 @pytest.mark.parametrize("page", PAGES)
 def test_the_commands_of_the_page_work(page: str, tmp_path: Path) -> None:
     with Machines(tmp_path) as machines:
+        if os.geteuid() == 0 and page in ("backup", "members"):
+            machines.environment["SERVICE_USER"] = "54321"
         set_up(machines)
         machines.read(PAGES[page])
 

@@ -6,11 +6,12 @@ import datetime
 import ipaddress
 import re
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftkit_core.admin.tokens import write_private
+from raftkit_core.admin.tokens import changing, write_private
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.pem import load_own
 from raftkit_core.util.text_files import read_text
@@ -55,6 +56,9 @@ class Authority:
         """Load the CA in ``folder``, or create it. Also returns whether it was created. Raises: ConfigError."""
         x509, ec, serialization, _ = _cryptography()
         cert_file, key_file = folder / "ca.pem", folder / "ca.key"
+        unfinished = folder / ".ca.pem.new"
+        if unfinished.exists() and key_file.exists() and not cert_file.exists():
+            unfinished.replace(cert_file)
         if cert_file.exists() != key_file.exists():
             missing = key_file if cert_file.exists() else cert_file
             raise ConfigError(
@@ -81,8 +85,9 @@ class Authority:
         )
         certificate = _signed(builder, key, key, ca=True)
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _write(cert_file, certificate)
+        _write(unfinished, certificate)  # a ca.pem without its key would pass for the user's own CA
         _write_key(key_file, key)
+        unfinished.replace(cert_file)
         return cls(certificate, key), True
 
     def issue(self, folder: Path, node_id: str, hosts: tuple[str, ...]) -> tuple[Path, Path]:
@@ -119,6 +124,15 @@ class Authority:
         _write_key(key_file, key)
         _write(cert_file, certificate)
         return cert_file, key_file
+
+
+@contextmanager
+def locked_authority(folder: Path) -> Iterator[tuple[Authority, bool]]:
+    """As :meth:`Authority.in_folder`. Other commands wait for the block, so that they all use one CA."""
+    _cryptography()
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with changing(folder / "ca.pem"):
+        yield Authority.in_folder(folder)
 
 
 def has_own_ca(folder: Path) -> bool:

@@ -1,9 +1,9 @@
-"""Asks a node's peers, with the node's own transport and certificates, whether the cluster can do without its data."""
+"""Asks a node's peers, with the node's own transport and certificates, whether the cluster serves without it."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from raftkit_cli.invocation.failures import CliError
@@ -15,9 +15,13 @@ from raftkit_core.services.damage.rejoin import QuorumAnswer, ask_for_quorum
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.autopilot import AnnounceResponse
 from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.membership import Node
 from raftkit_core.types.soundness import save_memory_advice
 
 ASK_AGAIN_SECONDS = 0.5
+_UNCHANGED = "nothing was changed: "
+SILENT_PEER_SECONDS = 2.0
+ELECTION_SECONDS_MAX = 10.0
 
 
 def manual_steps(settings: NodeSettings) -> str:
@@ -42,11 +46,34 @@ async def peers_of(settings: NodeSettings) -> AsyncIterator[Peers]:
     network = settings.plugins.network(settings.network, context)
     try:
         if getattr(type(network), "announce", RaftNetworkFactory.announce) is RaftNetworkFactory.announce:
-            message = f"nothing was changed: the transport {type(network).__name__} cannot ask the other nodes"
+            message = f"{_UNCHANGED}the transport {type(network).__name__} cannot ask the other nodes"
             raise CliError("CONFIG", message, hint=manual_steps(settings))
         yield Peers(settings, network)
     finally:
         await network.close()
+
+
+async def refuse_second_cluster(
+    settings: NodeSettings, warn: Callable[[str], None], members: Mapping[str, Node] | None = None
+) -> None:
+    """Raise CliError if the peers in ``settings``, or the other ``members``, have a leader. This commits nothing."""
+    named = [*(settings.initial_cluster or {}).items(), *(members or {}).items()]
+    known = [node.peer for node_id, node in named if node_id != settings.node_id]
+    if not known and not settings.join:
+        return
+    try:
+        async with peers_of(settings) as peers:
+            leader = await peers.find_leader(settings.join, known)
+    except (CliError, RaftError) as error:
+        warn(f"the peers were not asked, so check that they are stopped: {error.message.removeprefix(_UNCHANGED)}")
+        return
+    if leader is not None:
+        raise CliError(
+            "SPLIT",
+            f"{_UNCHANGED}{leader} leads a running cluster {settings.config.cluster}; a second is a split brain",
+            hint=f"to repair {settings.node_id}: raftkit node rejoin; if {leader} was just restored, start this"
+            " node empty, and add it; to replace that cluster, stop all its nodes first, or give --force",
+        )
 
 
 class Peers:
@@ -60,6 +87,22 @@ class Peers:
         """What the node itself answers at its address; None if it does not."""
         answer = await self._ask([], [self._network.advertised().peer], None)
         return next((each for each in _responses(answer) if each.node_id == self._id), None)
+
+    async def find_leader(self, seeds: Sequence[str], known: Sequence[str]) -> str | None:
+        """A leader steps down without a quorum. Peers that have just lost this node get the time for an election."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + min(3 * self._timeout, ELECTION_SECONDS_MAX)
+        me = self._identity(None)
+        while True:
+            answer = await ask_for_quorum(self._network, seeds, known, me, SILENT_PEER_SECONDS / 3, commits=False)
+            members = [each for each in _responses(answer) if each.cluster_id and each.refusal is None]
+            is_last = not members or now() >= deadline
+            for each in members:
+                if each.leader == each.node_id or (is_last and each.leader is not None):
+                    return each.leader
+            if is_last:
+                return None
+            await asyncio.sleep(ASK_AGAIN_SECONDS)
 
     async def confirm_quorum(
         self, seeds: Sequence[str], known: Sequence[str], cluster_id: str | None, patience_s: float, *, is_running: bool
@@ -78,8 +121,10 @@ class Peers:
         return answer.is_autopilot_on is True
 
     async def _ask(self, seeds: Sequence[str], known: Sequence[str], cluster_id: str | None) -> QuorumAnswer:
-        identity = StoreIdentity(self._id, "0" * 32, self._settings.config.cluster, self._settings.group, cluster_id)
-        return await ask_for_quorum(self._network, seeds, known, identity, self._timeout)
+        return await ask_for_quorum(self._network, seeds, known, self._identity(cluster_id), self._timeout)
+
+    def _identity(self, cluster_id: str | None) -> StoreIdentity:
+        return StoreIdentity(self._id, "0" * 32, self._settings.config.cluster, self._settings.group, cluster_id)
 
     def _refusal(self, answer: QuorumAnswer, is_running: bool) -> CliError:
         message = f"nothing was changed, because {self._id} may have the only copy of some writes: {answer.doubt}"

@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.shell_hints import is_about_ca
-from raftkit_cli.remote.cluster_status import PER_NODE_S, collect_status
+from raftkit_cli.remote.cluster_status import PER_NODE_S, collect_status, find_outsiders
 from raftkit_cli.remote.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
 from raftkit_core.admin.client import ClusterClient
-from raftkit_core.admin.health import ClusterStatus
+from raftkit_core.admin.health import ClusterStatus, split_sentence
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import AccessDenied, Diverged, NotFound, RaftError, StorageError, Unreachable
 from raftkit_core.offline.seed import SavedSnapshot, SnapshotCheck
@@ -67,6 +67,9 @@ class Backup:
         Raises: the error of the first node, if all fail.
         """
         cluster = await (self._look() if self.is_stale else self._look_until_led())
+        if others := await find_outsiders(self.client, cluster.asked, self.endpoints):
+            hint = "correct the endpoints, or name one node of the cluster to save: -e URL"
+            raise CliError("SPLIT", f"nothing was saved: {split_sentence(cluster.asked, others)}", hint=hint)
         candidates, deadline = self._candidates(cluster), _now() + self.wait_s
         errors: dict[str, RaftError | CliError] = {}
 

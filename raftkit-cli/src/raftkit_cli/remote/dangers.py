@@ -15,6 +15,7 @@ async def find_dangers(client: ClusterClient, cluster: ClusterStatus, timeout_s:
     between nodes, for the troubles of a replicated class, and for each refused node that may be a missing voter."""
     found = [f"{node.id}'s {each}: renew it" for node in cluster.reachable for each in node.expiring_certificates]
     found += [f"{node_id} cannot be asked: {cluster.errors[node_id]}" for node_id in _unasked(cluster)]
+    found += [f"{node.id} {each}" for node in cluster.reachable for each in node.reload_errors]
     tokens = {each for node in cluster.reachable for each in node.expiring_tokens}
     found += [f"the token {each}: rotate or revoke it" for each in sorted(tokens)]
     if len(cluster.token_groups) > 1:

@@ -21,6 +21,7 @@ from raftkit_cli.invocation.contexts import remember_local
 from raftkit_cli.invocation.failures import CliError, Terminated
 from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.output import wrapped
+from raftkit_cli.invocation.paths import GivenPath
 from raftkit_cli.invocation.plugins import check_schemes, has_keys
 from raftkit_cli.plugins.samples import read_commands
 from raftkit_core.defaults import NEW_CLUSTER_STORAGE
@@ -50,13 +51,13 @@ TAIL_LINES = 12
     "--commands",
     "commands_file",
     metavar="FILE",
-    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    type=GivenPath(path_type=Path, dir_okay=False, exists=True),
     help="What to write instead of keys: JSON, one command on each line.",
 )
 @click.option(
     "--keep",
     metavar="DIR",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=GivenPath(path_type=Path, file_okay=False),
     help="Put the data into DIR, and leave the cluster running after a PASS.",
 )
 @click.option("--deadline", type=Duration(), default="60s", show_default=True, help="FAIL after this long.")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import stat
 import sys
 import tempfile
 import time
@@ -107,6 +108,16 @@ def make_durable_folder(folder: Path) -> None:
             break
 
 
+def _keep_readers(path: Path, replacement: int) -> None:
+    """If root replaces a file, the user or group that could read it still can."""
+    if sys.platform != "win32" and os.geteuid() == 0:
+        with suppress(OSError):  # the file is new, or its file system has no owners
+            if stat.S_ISREG((old := os.lstat(path)).st_mode) and (old.st_uid or old.st_gid):
+                os.fchown(replacement, old.st_uid, old.st_gid)
+                if old.st_uid == 0:
+                    os.fchmod(replacement, 0o600 | old.st_mode & stat.S_IRGRP)
+
+
 def write_durably(path: Path, content: bytes) -> None:
     """Replace the content of ``path``, with mode 0600. Readers see the old or the new content, never a mix, even after
     a power loss."""
@@ -114,6 +125,7 @@ def write_durably(path: Path, content: bytes) -> None:
     scratch = Path(name)
     try:
         try:
+            _keep_readers(path, descriptor)
             write_at(descriptor, content, 0)
             sync_file(descriptor)
         finally:

@@ -1,0 +1,76 @@
+"""Copies a backup from a pipe or from gzip into a temporary file, because commands read it more than once."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import shutil
+import sys
+import tempfile
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.output import is_terminal
+
+_GZIP = b"\x1f\x8b"
+_ON_DISK = "/var/tmp"
+"""Many systems keep /tmp in memory."""
+
+
+class _Copy(type(Path())):  # type: ignore[misc]  # Path itself can be subclassed only from Python 3.12 on
+    """The path of a copy. Messages show the name that the user has given."""
+
+    given = ""
+
+    def __str__(self) -> str:
+        return self.given or self.__fspath__()
+
+    def __fspath__(self) -> str:
+        return str(super().__str__())
+
+
+@contextmanager
+def as_plain_file(name: str) -> Iterator[Path]:
+    """Raises: CliError, UsageError."""
+    is_stream = name == "-" or (os.path.exists(name) and not os.path.isfile(name))
+    if not is_stream and not _is_compressed(name):
+        yield Path(name)
+        return
+    if name == "-" and is_terminal(sys.stdin):
+        raise click.UsageError("- reads the backup from standard input, which needs a pipe or a file")
+    shown = "standard input" if name == "-" else name
+    parent = os.environ.get("TMPDIR") or (_ON_DISK if os.access(_ON_DISK, os.W_OK) else tempfile.gettempdir())
+    with ExitStack() as stack:
+        try:
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkit-", dir=parent))
+            if is_stream:
+                name = _copy(click.open_file(name, "rb"), os.path.join(folder, "received"))
+            if _is_compressed(name):
+                name = _copy(gzip.GzipFile(name), os.path.join(folder, "unpacked"))
+        except (gzip.BadGzipFile, zlib.error, EOFError) as error:
+            message = f"{shown} is cut off or damaged: {error}"
+            raise CliError("STORAGE_CORRUPT", message, hint="copy it again, or take another backup") from error
+        except OSError as error:
+            message = f"cannot copy {shown} to {parent}: {error.strerror or error}; nothing was changed"
+            raise CliError("STORAGE", message, hint="set TMPDIR to a folder with room for the backup") from error
+        copy = _Copy(name)
+        copy.given = shown
+        yield copy
+
+
+def _is_compressed(name: str) -> bool:
+    with suppress(OSError), open(name, "rb") as file:  # the command itself reports a file that it cannot read
+        return file.read(len(_GZIP)) == _GZIP
+    return False
+
+
+def _copy(source: Any, target: str) -> str:
+    with source, open(target, "wb") as file:
+        shutil.copyfileobj(source, file)
+    return target
