@@ -12,6 +12,7 @@ from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
 
 _BEGIN = re.compile(r"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----")
 _CERTIFICATE = re.compile(r"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----[^-]+-----END \1-----")
+_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]{1,40})-----")
 _REVOCATION_LIST = "-----BEGIN X509 CRL-----"
 IGNORED_LIST = "has a revocation list, which is not enforced: revoked certificates are still accepted"
 IGNORED_LIST_HINT = "to shut out a stolen key, replace the CA"
@@ -35,7 +36,25 @@ def read_certificates(path: Path) -> str:
         raise ValueError(f"it is cut off or damaged: only {len(found)} of its certificates are whole")
     if _REVOCATION_LIST in text:
         _warn_of_revocation_list(path, text)
-    return "\n".join(found) + "\n"
+    for label in set(_BLOCK.findall(text)) - {"CERTIFICATE", "X509 CERTIFICATE", "X509 CRL"}:
+        if not label.endswith(("PRIVATE KEY", "PARAMETERS")):  # a node's certificate may share a file with its key
+            _warn_of_block(path, text, f"a block {label}")
+    if text.count("END CERTIFICATE-") > sum("END CERTIFICATE-" in each for each in found):
+        _warn_of_block(path, text, "a certificate without its first line")
+    return "".join(map(_in_lines, found))
+
+
+def _in_lines(block: str) -> str:
+    """OpenSSL skips a block that has lost its line ends, as one that was pasted into a form has."""
+    _, begin, body, end, _ = block.split("-----")
+    lines = re.findall(".{1,64}", "".join(body.split()))
+    return "\n".join([f"-----{begin}-----", *lines, f"-----{end}-----\n"])
+
+
+@lru_cache(maxsize=8)
+def _warn_of_block(path: Path, text: str, what: str) -> None:
+    advice = "only plain certificates count; openssl x509 and openssl pkcs7 -print_certs convert others"
+    logging.getLogger("raftkit").warning("%s has %s, which is not trusted: %s", path, what, advice)
 
 
 def has_revocation_list(path: Path) -> bool:

@@ -56,9 +56,10 @@ def read_lifetimes(cert: Path | None, ca: Path | None) -> list[tuple[float, floa
     if not chain:
         return []
     path, others = chain[:1], [*chain[1:], *trusted]
+    # As OpenSSL does, prefer a trusted issuer to one that the chain brings along, and then keep to trusted ones.
     while issuers := [other for other in others if path[-1].is_issued_by(other)]:
-        path.append(max(issuers, key=lambda issuer: issuer.valid_until))
-        others = [other for other in others if other not in issuers]
+        path.append(max(issuers, key=lambda issuer: (issuer in trusted, issuer.valid_until)))
+        others = [other for other in others if other not in issuers and (other in trusted or path[-1] not in trusted)]
     issuers = sorted(path[1:] or trusted, key=lambda issuer: issuer.valid_until)
     return [(each.valid_from, each.valid_until) for each in (path[0], *issuers[:1])]
 
