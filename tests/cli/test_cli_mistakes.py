@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import gzip
 import logging
+import lzma
 import signal
 import sys
 from pathlib import Path
@@ -45,12 +45,12 @@ def test_the_hint_for_an_invalid_certificate_names_no_node_flags(raftkit: Any) -
         assert "raftkit certs dev" in raftkit.json("certs", "show", name, code=9)["error"]["hint"]
 
 
-@pytest.mark.parametrize("words", ["snapshot inspect saved.gz", "storage restore saved.gz --id n2"])
-def test_a_compressed_backup_is_called_that(raftkit: Any, words: str) -> None:
-    Path("saved.gz").write_bytes(gzip.compress(b"raftkit-snapshot/1\n"))
+@pytest.mark.parametrize("words", ["snapshot inspect saved.xz", "storage restore saved.xz --id n2"])
+def test_a_backup_in_another_compression_than_gzip_is_called_that(raftkit: Any, words: str) -> None:
+    Path("saved.xz").write_bytes(lzma.compress(b"raftkit-snapshot/1\n"))
     error = raftkit.json(*words.split(), code=10)["error"]
-    assert error["message"] == "saved.gz: it is compressed with gzip"
-    assert error["hint"].startswith("unpack it first: gzip -dc < saved.gz > ")
+    assert error["message"] == "saved.xz: it is compressed with xz"
+    assert error["hint"].startswith("unpack it first: xz -dc < saved.xz > ")
 
 
 @pytest.mark.slow

@@ -13,11 +13,11 @@ import pytest
 from msgspec.structs import asdict
 from on_ports import command, on_ports
 
+from raftkit_cli.remote.member_changes import MemberChanges
 from raftkit_core import Config, errors
 from raftkit_core.config_file import load_node_file
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.security import Security
-from raftkit_http import Client
 from raftkit_http.protocol.tls import TlsContexts
 
 
@@ -43,7 +43,7 @@ async def test_member_rejoin_goes_on_after_it_has_removed_the_member(raftkit, tm
         await cluster.start("n3")
         words = "member", "rejoin", "n3", "--yes", "-e", cluster.address("n1")
         with monkeypatch.context() as patch:
-            patch.setattr(Client, "add_learner", interrupted)
+            patch.setattr(MemberChanges, "add", interrupted)
             await command(raftkit, *words, code=2)
         await command(raftkit, *words)
         await cluster.has_all_keys("n3")

@@ -71,12 +71,12 @@ READERS = {
 def test_every_reader_of_backups_takes_standard_input_and_gzip(raftkit, backups):
     with_from = {name for name, parameter in parameters_of_type(click.Path) if "--from" in parameter.opts}
     assert {name for name, _ in parameters_of_type(BackupPath)} == set(READERS) | with_from
-    last = raftkit.json("snapshot", "inspect", "state")["data"]["last_log_id"]
+    last = raftkit.json("snapshot", "inspect", "state")["data"]["snapshot"]["last_log_id"]["index"]
     for name, (file, rest) in READERS.items():
         plain = Path(file).read_bytes()
         Path("packed").write_bytes(packed := gzip.compress(plain))
         for number, (given, stdin) in enumerate([("packed", None), ("-", plain), ("-", packed)]):
-            words = rest.replace("OUT", f"{name.replace(' ', '-')}{number}").replace("99", str(last).split("-")[-1])
+            words = rest.replace("OUT", f"{name.replace(' ', '-')}{number}").replace("99", str(last))
             raftkit.json(*name.split(), *f"{given} {words}".split(), stdin=stdin, endpoint=None)
     assert os.listdir(backups) == []
 
