@@ -11,10 +11,11 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from raftkit_core.errors import ConfigError, RaftError
+from raftkit_core.errors import ConfigError, RaftError, WaitTimeout
 from raftkit_core.replicated.schema import MethodCall
 from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_core.util.spans import CALLS, TracedClass, internal, is_internal, on_new_class, traced_classes
+from raftkit_core.util.suppression import is_suppressed
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer, TracerProvider
@@ -61,7 +62,7 @@ def _with_span(tracer: Tracer, marked: TracedClass, name: str, method: Callable[
 
     @wraps(method)
     async def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if is_internal.get():
+        if is_internal.get() or is_suppressed():
             return await method(self, *args, **kwargs)
         first = args[0] if args else None
         operation = marked.named[name](self, *args, **kwargs) if name in marked.named else _operation(name, first)
@@ -82,8 +83,9 @@ def _with_span(tracer: Tracer, marked: TracedClass, name: str, method: Callable[
             try:
                 return await method(self, *args, **kwargs)
             except (Exception, CancelledError) as error:
-                span.set_status(StatusCode.ERROR)
-                span.set_attributes(_failure(error))
+                if not (isinstance(error, WaitTimeout) and name == "_run"):  # such as take() from an empty queue
+                    span.set_status(StatusCode.ERROR)
+                    span.set_attributes(_failure(error))
                 raise
             finally:
                 if span.is_recording():

@@ -66,6 +66,7 @@ def test_methods_of_a_class(connection):
     assert spans.names_and_parents() == [(name, "request") for name in names.split()]
     assert "secret" not in "".join(span.to_json() for span in spans.ours)
     assert spans.ours[4].attributes["error.type"] == "CancelledError"
+    assert spans.ours[5].status.is_ok
     failed = spans.ours[-1]
     assert (failed.kind.name, failed.status.is_ok, spans.ours[0].status.is_ok) == ("CLIENT", False, True)
     assert (failed.attributes["error.type"], failed.attributes["raftkit.outcome"]) == (

@@ -35,6 +35,7 @@ from typing import Any
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.forks import close_in_children
 from raftkit_core.util.loop_thread import start_in_thread
+from raftkit_core.util.suppression import without_http_spans
 from raftkit_http.protocol.settings import EVERY_ADDRESS
 from raftkit_http.server.connection import Arrivals, GuardedConnection
 from raftkit_http.server.connection_limits import ConnectionSlots
@@ -373,7 +374,8 @@ class Listener:
             with contextlib.suppress(OSError):
                 connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, SEND_BUFFER_BYTES)
         taking_over = _take_over(connection, accepted.handler, self._tls)
-        accepted.opening = asyncio.Task(taking_over, name="open connection")
+        with without_http_spans():  # the connection's requests inherit it
+            accepted.opening = asyncio.Task(taking_over, name="open connection")
         accepted.opening.add_done_callback(lambda task: self._opened(accepted, task))
 
     def _opened(self, accepted: _Accepted, opening: asyncio.Task[None]) -> None:
