@@ -43,7 +43,7 @@ class EnterRequest(Request, kw_only=True):
 
 class EnteredAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """The response to a lock request. ``token`` is the fencing token, a number that increases with each grant. It is 0
-    while the request is in the wait queue, and null if the lock was not free and ``now_or_never`` forbade waiting."""
+    while the request is in the wait queue, and null if it was released, or ``now_or_never`` forbade waiting."""
 
     token: int | None
     slot: int
