@@ -71,7 +71,10 @@ async def test_openapi_has_an_operation_with_the_types_of_each_method() -> None:
     assert add["summary"] == "Add to the stock of an item."
     assert add["requestBody"]["content"]["application/json"]["schema"] == {
         "type": "object",
-        "properties": {"item": {"type": "string"}, "count": {"type": "integer", "minimum": 1, "default": 1}},
+        "properties": {
+            "item": {"type": "string"},
+            "count": {"type": "integer", "minimum": 1, "format": "int64", "description": "Default: 1."},
+        },
         "required": ["item"],
         "additionalProperties": False,
     }

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
 import pytest
+from catalogue import Catalogue
+from jsonschema import Draft202012Validator
+from openapi_spec_validator import validate
 
+from raftkit_core.replicated.description import describe_methods
+from raftkit_core.replicated.machine import machine_type
 from raftkit_core.types.keys import Grant
 from raftkit_core.types.kv import Delete, Put
 from raftkit_core.types.membership import Membership, Node
-from raftkit_http.api.openapi import document, path_of
+from raftkit_http.api.openapi import document, path_of, with_keys, with_methods
 from raftkit_http.routes.table import routes
 
-DOCUMENT = msgspec.json.decode(msgspec.json.encode(document(routes())))
+DOCUMENT = msgspec.json.decode(msgspec.json.encode(with_keys(document(routes()))))
 Key = tuple[str, str]
 ROUTES = {(route.method, route.path): route for route in routes()}
 KEYS = sorted(key for key in ROUTES if "{method}" not in key[1] and not key[1].startswith("/v1/state"))
@@ -42,59 +48,9 @@ VALUES = {
 """A valid value for each query parameter."""
 
 
-def problems(value: Any, schema: dict[str, Any], where: str = "$") -> Iterator[str]:
-    """The places where ``value`` violates ``schema``. Supports only the parts of JSON Schema that the document uses."""
-    unknown = set(schema) - {
-        *("$ref", "anyOf", "const", "enum", "type", "properties", "required", "additionalProperties", "items"),
-        *("minimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "minItems", "maxItems", "pattern"),
-        *("minProperties", "maxProperties", "propertyNames", "title", "description", "default", "contentEncoding"),
-    }
-    assert not unknown, f"this test does not know {unknown}"
-    if "$ref" in schema:
-        name = schema["$ref"].rpartition("/")[2]
-        yield from problems(value, DOCUMENT["components"]["schemas"][name], where)
-        return
-    if "anyOf" in schema:
-        tried = [list(problems(value, one, where)) for one in schema["anyOf"]]
-        if all(tried):
-            yield f"{where} fits none: {tried}"
-        return
-    if "const" in schema and value != schema["const"]:
-        yield f"{where} is {value!r}, not {schema['const']!r}"
-    if "enum" in schema and value not in schema["enum"]:
-        yield f"{where} is {value!r}, not of {schema['enum']}"
-    kinds = {
-        "object": dict,
-        "array": list,
-        "string": str,
-        "integer": int,
-        "number": float,
-        "boolean": bool,
-        "null": type(None),
-    }
-    wanted = schema.get("type")
-    if wanted is not None and (not isinstance(value, kinds[wanted]) or (value is True and wanted != "boolean")):
-        yield f"{where} is {value!r}, no {wanted}"
-        return
-    if isinstance(value, dict):
-        for name in schema.get("required", ()):
-            if name not in value:
-                yield f"{where} lacks {name}"
-        more = schema.get("additionalProperties", True)
-        for name, item in value.items():
-            if name in schema.get("properties", {}):
-                yield from problems(item, schema["properties"][name], f"{where}.{name}")
-            elif more is False:
-                yield f"{where} has {name}"
-            elif isinstance(more, dict):
-                yield from problems(item, more, f"{where}.{name}")
-    if isinstance(value, list) and "items" in schema:
-        for at, item in enumerate(value):
-            yield from problems(item, schema["items"], f"{where}[{at}]")
-    if isinstance(value, str) and "pattern" in schema and not re.search(schema["pattern"], value):
-        yield f"{where} is {value!r}, which {schema['pattern']} does not match"
-    if isinstance(value, int) and not schema.get("minimum", value) <= value <= schema.get("maximum", value):
-        yield f"{where} is {value}, out of bounds"
+def problems(value: Any, schema: dict[str, Any]) -> Iterator[str]:
+    """The places where ``value`` violates ``schema``."""
+    return map(str, Draft202012Validator(schema | {"components": DOCUMENT["components"]}).iter_errors(value))
 
 
 def described(key: Key) -> dict[str, Any]:
@@ -137,6 +93,42 @@ def prepared(fake_raft: Any) -> Any:
         return raft
 
     return make
+
+
+@pytest.mark.parametrize("of_a_class", [False, True])
+def test_the_document_is_valid_and_gives_integers_their_width(of_a_class) -> None:
+    found = with_methods(document(routes()), describe_methods(machine_type(Catalogue)())) if of_a_class else DOCUMENT
+    validate(found)
+    text = msgspec.json.encode(found).decode()
+    assert text.count('"type":"integer"') == text.count('"format":"int64"') > 100
+
+
+def test_only_a_field_that_is_always_sent_has_a_default() -> None:
+    fields = {name: each.get("properties") for name, each in DOCUMENT["components"]["schemas"].items()}
+    assert "default" in fields["ListAnswer"]["cluster_id"]
+    assert "default" not in fields["EnterRequest"]["capacity"] | fields["KvEventBody"]["more"]
+
+
+def test_every_header_of_the_manual_is_declared() -> None:
+    page = (Path(__file__).parents[3] / "docs/reference/api.md").read_text()
+    assert [name for name in re.findall(r"Raftkit-[\w-]+", page) if f"'{name}'" not in str(DOCUMENT)] == []
+
+
+@pytest.mark.parametrize("header", [{"If-Match": '"99"'}, {"If-None-Match": "*"}])
+async def test_every_write_honours_a_precondition_or_refuses_it(header, api_node: Any, prepared: Any) -> None:
+    async with api_node(raft := await prepared()) as node:
+        for route in routes():
+            if route.method != "GET" and route.role != "read":
+                path = route.path_example or route.path
+                status, answer = await node.ask(route.method, path, json=route.example, headers=header)
+                assert status == (412 if "If-Match" in route.headers else 400), path
+                assert status == 412 or "cannot be made conditional" in answer["error"]["message"]
+        put = {"key": "greeting", "value": "new"}
+        for body in {"cas": put | {"expected": "hello"}}, {"put": put | {"if_revision": 1}}:
+            assert (await node.ask("POST", "/v1/write", json=body, headers=header))[0] == 400
+        assert (await node.ask("GET", "/v1/kv/greeting", headers=header))[1]["data"]["value"] == "hello"
+        await node.ask("POST", "/v1/write", json={"put": put}, headers={"If-Match": "1"})
+        assert raft.data["greeting"].value == b"new"
 
 
 def test_the_openapi_document_lists_exactly_the_served_routes() -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any, Literal, NoReturn, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
@@ -297,6 +297,14 @@ def _revision_of_etag(text: str) -> int:
     if not (digits.isascii() and digits.isdecimal() and len(digits) <= 16 and int(digits) < MAX_SAFE_INT):
         raise BadRequest(f"If-Match is a revision or *, not {quoted(text)}", hint="take the ETag of a GET")
     return int(digits)
+
+
+def refuse_preconditions(request: web.Request, but: Collection[str] = ()) -> None:
+    """A write must not ignore a condition. Raises: BadRequest."""
+    for name in "If-Match", "If-None-Match", "If-Unmodified-Since":
+        if name in request.headers and name not in but:
+            hint = "If-Match and If-None-Match guard one put or delete; for other conditions on keys, use POST /v1/if"
+            raise BadRequest(f"this request cannot be made conditional by {name}", hint=hint)
 
 
 def has_precondition_header(request: web.Request) -> bool:

@@ -127,7 +127,7 @@ class Target:
 
     def _with_json(self, draft: Draft, text: str | None) -> UserValue:
         if text is not None or self.fields:
-            return draft.with_input(UNSET if text is None else msgspec.json.decode(text))
+            return draft.with_input(text)
         if not self.container.path:
             raise CommandRejected("an attribute cannot be deleted", hint="set it to an empty value")
         return UNSET
