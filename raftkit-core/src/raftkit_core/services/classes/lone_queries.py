@@ -22,9 +22,9 @@ class NeedsTask(Exception):
 
 
 class LoneQueries:
-    """``confirm(timeout, by_lease)`` is ``LinearizableReads.confirm_without_task``."""
+    """``confirm(timeout, consistency)`` is ``LinearizableReads.confirm_without_task``."""
 
-    def __init__(self, queries: Queries, confirm: Callable[[float, bool], Reply[bool] | None]) -> None:
+    def __init__(self, queries: Queries, confirm: Callable[[float, str], Reply[bool] | None]) -> None:
         self._queries = queries
         self._machine = queries.machine
         self.confirm = confirm
