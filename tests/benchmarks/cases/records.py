@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 import tempfile
 import time
 from collections.abc import Awaitable
@@ -56,15 +57,22 @@ async def scans(pace: Pace) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         previous = previous_release(Path(folder))
         for kind in KINDS:
-            async with (
-                shop_nodes(kind, orders, count=1) as (ours,),
-                shop_nodes(kind, orders, count=1, environment=previous) as (theirs,),
-            ):
-                times = [(await ours.ask("scan"), await theirs.ask("scan")) for _ in range(pace.runs)]
+            times = []
+            for turn in range(pace.runs):
+                order = -1 if turn % 2 else 1
+                times.append(
+                    [await _scan(kind, orders, **each) for each in ({}, {"environment": previous})[::order]][::order]
+                )
             what = f"a query scans {orders:,} {kind}"
             rows.append(figure(what, "ms of CPU time", *(new for new, _ in times)))
             rows.append(figure(what, f"times the rate of {VERSION}", *(old / new for new, old in times)))
     return rows
+
+
+async def _scan(kind: str, orders: int, **options: dict[str, str]) -> float:
+    """A process of its own for each turn, because one is often a few percent faster than the next."""
+    async with shop_nodes(kind, orders, count=1, **options) as (node,):
+        return statistics.median([await node.ask("scan") for _ in range(3)])
 
 
 async def growth(pace: Pace) -> list[Row]:
