@@ -186,4 +186,4 @@ def test_the_own_methods_come_first_with_one_sentence_and_defaults_as_in_python(
         "Commands of outbox:",
     ]
     titles = [line for line in lines[10:] if line.startswith(("Commands", "Queries"))]
-    assert titles == ["Queries of outbox:", "Commands of every class:", "Queries of every class:"]
+    assert titles == ["Queries of outbox:"]

@@ -55,3 +55,10 @@ async def test_every_route_with_a_floor_honours_its_header(route):
         headers = {FLOOR: "1"} | ({} if fields else {"Raftkit-Session": session, "Raftkit-Serial": "2"})
         await send(route.path_example or route.path, route.example and route.example | fields, headers, route.method)
         assert (await send("/v1/write", first))["code"] == "RESULT_FORGOTTEN"
+
+
+async def test_a_key_in_a_path_may_have_a_line_break():
+    async with in_session() as (send, _):
+        await send("/v1/kv/a%0Ab", {"value": "c"}, method="PUT")
+        assert (await send("/v1/kv/a%0Ab", None, method="GET"))["key"] == "a\nb"
+        assert (await send("/a%0Ab", {}))["code"] == "NOT_FOUND"

@@ -265,7 +265,7 @@ class _Entry:
         if not _NUMBER.fullmatch(text) or int(text) not in _COUNTER_RANGE:
             raise CommandRejected(
                 f"key {shown(key)} does not hold a decimal integer within 64 bits; nothing was changed",
-                hint="write a counter as in -17, without blanks or leading zeros",
+                hint="use another key, or put a whole number such as 0 there, without blanks or leading zeros",
             )
         if (number := int(text) + command.by) not in _COUNTER_RANGE:
             raise CommandRejected(

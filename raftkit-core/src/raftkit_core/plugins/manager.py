@@ -383,8 +383,10 @@ class LoadedPlugins:
             if plugin.probably_provides(kind, scheme) and plugin.state == "disabled"
         ]
         published = PUBLISHED[kind].get(scheme)
+        missing = ""
         if published and not any(canonical(plugin.distribution) == published for plugin in self._plugins):
             hints.append(install_hint(published))
+            missing = f"; it comes with {published}, which is not installed"
         elif published and not hints and (outdated := outdated_hint(published)):
             hints.append(outdated)
         if not hints:
@@ -393,7 +395,7 @@ class LoadedPlugins:
         if broken:
             hints.append(f"broken plugins, which may provide it: {'; '.join(broken)}")
         return UnknownScheme(
-            f"no {KINDS[kind]} is called {scheme!r}; known: {', '.join(known) or 'none'}",
+            f"no {KINDS[kind]} is called {scheme!r}; known: {', '.join(known) or 'none'}{missing}",
             hint="; ".join(hints) or "raftkit plugins list",
         )
 
@@ -482,10 +484,14 @@ def _make(found: Registration, interface: Callable[..., T], *arguments: object) 
             hint=None if found.distribution == APPLICATION else reinstall_hint(found.distribution),
         ) from error
     wanted: Any = interface  # mypy accepts an abstract class only as a callable, but isinstance needs a type
+    if wanted is RaftStateMachine and isinstance(made, type) and hasattr(made, "__raftkit__"):
+        made = make_given(made, where, {}, wanted)
     if not isinstance(made, wanted):
+        is_class = isinstance(made, type)
+        what = f"the class {_name_of(made)}" if is_class else f"a {type(made).__name__}"
         raise BrokenPlugin(
-            f"{where} made a {type(made).__name__} for {noun} {found.scheme!r}: no {wanted.__name__}",
-            hint=f"derive it from {wanted.__module__}.{wanted.__name__}",
+            f"{where}: the factory of {noun} {found.scheme!r} returned {what}, which is not a {wanted.__name__}",
+            hint="return an instance" if is_class else f"derive it from {wanted.__module__}.{wanted.__name__}",
         )
     return cast(T, made)
 

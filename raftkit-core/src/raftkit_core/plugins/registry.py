@@ -9,7 +9,7 @@ import inspect
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
 
 from raftkit_core.errors import BadAdapterUrl, DuplicateScheme, PluginError
 from raftkit_core.plugins.url import AdapterUrl
@@ -165,13 +165,18 @@ class StateMachineRegistry(AdapterRegistry):
 
     kind = "state_machine"
 
-    def add(self, name: str, factory: StateMachineFactory | StateMachineFactoryOfContext) -> None:
+    def add(
+        self, name: str, factory: StateMachineFactory | StateMachineFactoryOfContext | type | Callable[..., type]
+    ) -> None:
         """``factory`` is called as ``factory(url, context)`` if it takes two arguments, else as ``factory(context)``.
+        It may return a replicated class, or be one.
 
         Raises: DuplicateScheme, PluginError (the factory accepts neither form).
         """
         given: Any = factory  # a plugin may pass a value of any type
-        if callable(given) and not _accepts(given, 2):
+        if hasattr(given, "__raftkit__"):
+            given = _without_url(lambda context: cast(Any, factory), name)
+        elif callable(given) and not _accepts(given, 2):
             if not _accepts(given, 1):
                 raise PluginError(
                     f"plugin {self.plugin}: the factory of state machine {name!r} takes neither (url, context) nor"

@@ -138,7 +138,11 @@ class Wait:
                         return value
         except TimeoutError:
             obstacle = self._obstacle and self._obstacle()
-            parts = (f"{what} did not hold within {self._timeout} s", obstacle, f"latest: {_brief(value)}")
+            parts = (
+                f"timed out after {self._timeout} s while waiting for {what}",
+                obstacle,
+                f"latest: {_brief(value)}",
+            )
             raise WaitTimeout("; ".join(filter(None, parts))) from None
         why = "" if value.fatal is None else f": {value.fatal}"
         raise Stopped(f"the node stopped while waiting for {what}{why}")

@@ -37,7 +37,8 @@ def in_a_loop(
             problems = [f"leaked task: {text}" for text in leaked]
             problems += [f"unhandled in the loop: {_describe(context)}" for context in unhandled[:20]]
         if problems:
-            raise LeftBehind("\n".join(problems))
+            advice = ["end each task before the test returns: await it, or call task.cancel()"] if leaked else []
+            raise LeftBehind("\n".join(problems + advice))
 
     return run
 

@@ -14,8 +14,11 @@ found.
 from __future__ import annotations
 
 import inspect
+import os
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import pytest
@@ -55,6 +58,8 @@ def raftkit_cluster(request: pytest.FixtureRequest) -> Any:
 
     marker = request.node.get_closest_marker("raftkit_cluster")
     settings: dict[str, Any] = {} if marker is None else dict(marker.kwargs)
+    if "state_machine" in settings:
+        raise pytest.UsageError("write machine= in this marker, as in raftkit_cluster(machine=Inventory)")
     settings.setdefault("config", Config(heartbeat_interval_ms=250))
     if hasattr(request, "param"):
         settings["seed"] = request.param
@@ -83,6 +88,8 @@ def raftkit_node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
         yield FixtureNode(node)
 
 
+_LONG_RUN_SECONDS = 20
+_TERMINAL = pytest.StashKey[int]()
 CLUSTER_FIXTURE = "raftkit_cluster"
 _CHECKS = {
     "log": ("committed entries kept Raft's rules", "nothing was committed"),
@@ -128,9 +135,30 @@ def run_in_a_loop(pyfuncitem: pytest.Function, **how: Any) -> Iterator[None]:
     is_virtual = pyfuncitem.get_closest_marker("virtual_time") is not None or cluster is not None
     setattr(owner, name, in_a_loop(function, virtual=is_virtual, **how))
     try:
-        yield
+        with nullcontext() if cluster is None else _reporting_a_long_run(pyfuncitem):
+            yield
     finally:
         setattr(owner, name, given)
+
+
+@contextmanager
+def _reporting_a_long_run(item: pytest.Item) -> Iterator[None]:
+    """A cluster's heartbeats go on for ever, so an endless wait looks like a long test."""
+    advice = "If it waits for something that never happens, put that wait into: async with asyncio.timeout(60)"
+    text = f"\nraftkit: {item.name} has been simulating for {_LONG_RUN_SECONDS} real seconds. {advice}\n"
+    timer = threading.Timer(_LONG_RUN_SECONDS, os.write, (item.config.stash[_TERMINAL], text.encode()))
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        timer.join()
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Keep standard error as it is before a test's output is captured."""
+    session.config.stash[_TERMINAL] = os.dup(2)
+    session.config.add_cleanup(partial(os.close, session.config.stash[_TERMINAL]))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -19,7 +19,7 @@ CALLS = frozenset(
     list_methods call_command check_command call_query state_sizes state_get state_preview state_correct
     status status_of survey list_groups measure_links check_ready initialize add_learner change_membership set_members
     remove_nodes move_member transfer_leader set_priority set_autopilot autopilot_status discover prepare_edit
-    trigger_snapshot
+    trigger_snapshot kv_expire kv_ttl
     """.split()  # noqa: SIM905
 )
 

@@ -2,12 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import sys
 
 ENVIRONMENT = f"the environment {sys.prefix}"
 """After ``uv tool install`` or pipx, this is not the one in which the user's ``pip`` installs."""
 INSTALL_PREFIX = f"for {ENVIRONMENT}, in raftkit's source folder: pip install "
 _OUR_ADAPTERS = ("raftkit-http", "raftkit-redis", "raftkit-sqlite")
+
+
+def install_hint(*distributions: str) -> str:
+    """The command that installs these packages of raftkit from where raftkit-core has come."""
+    from importlib.metadata import PackageNotFoundError, distribution
+
+    names = dict.fromkeys(("raftkit-core", *distributions))
+    try:
+        origin = json.loads(distribution("raftkit-core").read_text("direct_url.json") or "{}")
+        url = f"git+{origin['url']}@{origin['vcs_info']['commit_id']}"
+    except (PackageNotFoundError, KeyError, ValueError):
+        return INSTALL_PREFIX + " ".join(f"./{name}" for name in names)
+    return f"for {ENVIRONMENT}: pip install " + " ".join(f'"{url}#subdirectory={name}"' for name in names)
 
 
 def upgrade_hint(adapter: object) -> str:
@@ -30,7 +44,7 @@ def outdated_hint(distribution: str) -> str | None:
             return None
     except PackageNotFoundError:
         return None
-    return f"upgrade {distribution} {version(distribution)}; {INSTALL_PREFIX}./raftkit-core ./{distribution}"
+    return f"upgrade {distribution} {version(distribution)}; {install_hint(distribution)}"
 
 
 def client_hint(client: object) -> str:

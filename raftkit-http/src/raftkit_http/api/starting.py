@@ -62,7 +62,7 @@ class StartingServer:
             return _response(request, node_id)
 
         server = self._make_server()
-        server.add_routes([web.route("*", "/{tail:.*}", handle)])
+        server.add_routes([web.route("*", r"/{tail:[\s\S]*}", handle)])
         try:
             with suppress(AddressInUse, ConfigError):  # the node's own server reports these errors when it starts
                 await server.start()
