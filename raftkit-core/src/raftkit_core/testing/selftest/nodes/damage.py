@@ -285,6 +285,9 @@ class SimDamage(SimAutopilot):
         if stored.membership.is_joint or len(others) < 2 or not stored.membership.is_voter(node):
             return
         self.judge.demotions.add((stored.log_id, others))
+        # Nobody can refuse a demotion for damage that no check has found yet, and it takes away a second voter.
+        running = [each for each in others if each in sim.running]
+        self._had_several |= any(self._disks[each].damage and not sim.raft(each).vitals().damaged for each in running)
         try:
             change = sim.raft(leader).change_membership(others, retain=True, if_membership=stored.log_id, timeout=5)
             await sim.loop.create_task(change, context=sim.context(leader).copy())
