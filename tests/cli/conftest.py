@@ -310,6 +310,10 @@ class FakeClient(ClusterClient, WriteCalls, KeyCalls):
         self._called("kv_range", query)
         raise errors.LevelTooLow("this cluster has no ranges")
 
+    async def kv_ttl(self, key: str) -> float:
+        self._called("kv_ttl", key)
+        return 20.0
+
     async def lease_keep_alive(self, lease: int) -> LeaseStatus:
         return await self.lease_status(lease)
 

@@ -33,7 +33,7 @@ def feed(ring: ChangeRing, *commands: KvCommand | None, result: Any = None, size
     ring.feed(
         entries_of(log),
         entries_of(entries) if entries else None,
-        [result or WriteResult(revision=each.log_id.index) for each in entries],
+        [WriteResult(revision=each.log_id.index) if result is None else result for each in entries],
     )
 
 

@@ -324,7 +324,7 @@ def test_a_factory_that_fails_or_makes_something_else_is_a_broken_plugin(context
             raise BadAdapterUrl("no file")
 
     plugins = load_plugins([Mine()], entry_points=[], environ={})
-    with pytest.raises(BrokenPlugin, match="made a int for log storage 'wrong': no RaftLogStorage"):
+    with pytest.raises(BrokenPlugin, match="log storage 'wrong' returned a int, which is not a RaftLogStorage"):
         plugins.log_storage("wrong:", context)
     with pytest.raises(BrokenPlugin, match="cannot make its log storage 'fails': ZeroDivisionError"):
         plugins.log_storage("fails:", context)

@@ -49,7 +49,7 @@ async def test_calling_a_cluster_that_runs_another_machine_fails_with_a_hint() -
         for call in (Warehouse(client).add("bolt"), Warehouse(client).count("bolt")):
             with pytest.raises((BadCommand, BadRequest)) as refused:
                 await call
-            assert str(refused.value.hint).endswith("start the nodes with this class as their state machine")
+            assert "start the nodes with this class as their state machine; several classes share" in refused.value.hint
 
 
 @pytest.mark.slow

@@ -138,6 +138,7 @@ def test_generated_requests_get_documented_responses(site):
         for path, verbs in document["paths"].items()
         if path not in ("/v1/watch", "/v1/ws", "/v1/state/changes")
     }
+    document["paths"].pop("/v1/queries/odd", None)  # on purpose, JSON cannot hold its result
     assert not any("post" in document["paths"][f"/v1/{path}"] for path in ("discover", "initialize", "members"))
     for operation in (each for verbs in document["paths"].values() for each in verbs.values()):
         # With a random group, no request would reach its handler.
