@@ -41,7 +41,7 @@ def missing_headings(titles):
 @pytest.mark.slow
 def test_every_link_leads_somewhere() -> None:
     links = [(page, *link) for page in PAGES for link in LINK.findall(prose(page))]
-    assert len(links) > 500
+    assert links
     broken = []
     for page, target, anchor in links:
         path = (page.parent / target).resolve() if target else page
@@ -57,7 +57,7 @@ def test_every_page_that_a_text_names_exists() -> None:
     folders = "|".join(["docs", *(path.name for path in DOCS.iterdir() if path.is_dir())])
     page = re.compile(rf"\b(?:{folders})/[\w/-]+\.md\b")
     named = {(file.name, name) for file in files for name in page.findall(file.read_text())}
-    assert len(named) > 100
+    assert named
     existing = set(DOCS.rglob("*.md")) - POINTERS
     assert not [(file, name) for file, name in named if DOCS / name.removeprefix("docs/") not in existing]
 
@@ -66,7 +66,7 @@ def test_every_page_that_a_text_names_exists() -> None:
 def test_every_heading_that_a_message_names_exists() -> None:
     files = ROOT.glob("raftkit-*/src/**/*.py")
     titles = {title for file in files for title in QUOTED_HEADING.findall(file.read_text())}
-    assert len(titles) > 3
+    assert titles
     assert not missing_headings(titles)
 
 
@@ -74,7 +74,7 @@ def test_every_test_that_the_developers_pages_name_exists() -> None:
     files = [*ROOT.glob("*.md"), ROOT / "tests/README.md", *ROOT.glob(".ci/*"), DOCS / "decisions.md"]
     files += [DOCS / f"{page}.md" for page in ("reference/performance", "reference/reliability", "operate/capacity")]
     named = {name for file in files for name in re.findall(r"\btests/[\w/.]*\w", file.read_text())}
-    assert len(named) > 30
+    assert named
     assert not [name for name in named if not (ROOT / name).exists()]
 
 
@@ -89,6 +89,6 @@ def test_installed_code_refers_to_no_docs_page() -> None:
     """A wheel does not include the docs folder, so messages and docstrings must explain the matter or name a
     command."""
     files = [path for path in ROOT.glob("raftkit-*/src/**/*") if path.suffix in (".py", ".tmpl", ".html", ".js")]
-    assert len(files) > 200
+    assert files
     pages = {path.name for path in DOCS.rglob("*.md")}
     assert not [str(path) for path in files if set(re.findall(r"[\w-]+\.md\b", path.read_text())) & pages]

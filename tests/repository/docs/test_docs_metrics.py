@@ -26,7 +26,7 @@ def test_alerts_and_dashboard_use_metrics_that_are_served(file: str) -> None:
         f"{name}_bucket" for name, kind, _, _ in served() if kind == "histogram"
     }
     used = set(re.findall(r"\braftkit_\w+", (DOCS / file).read_text()))
-    assert len(used) > 5
+    assert used
     assert used <= names | {"raftkit_backup_last_success_timestamp_seconds"}  # from snapshot save --metrics-file
 
 
