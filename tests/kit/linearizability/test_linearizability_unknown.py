@@ -5,7 +5,7 @@ from __future__ import annotations
 from histories import cas, delete, get, put
 
 from raftkit_core.testing.linearizability import DurableWrite, Operation, check_zones, judge, search, settle
-from raftkit_core.testing.linearizability.search import compile_moves
+from raftkit_core.testing.linearizability.search import _compile
 
 
 def is_legal(*operations: Operation) -> bool:
@@ -54,9 +54,7 @@ def test_a_chain_of_unknown_writes_can_explain_a_read() -> None:
 
 def test_the_search_drops_unknown_writes_that_no_operation_depends_on() -> None:
     lost = [put("b", f"lost{n}", 0, 1, outcome="unknown") for n in range(30)]
-    definite, unknown = compile_moves(
-        settle([put("a", "1", 0, 1), *lost, get("c", "1", 2, 3), get("c", "lost7", 4, 5)])
-    )
+    definite, unknown, _ = _compile(settle([put("a", "1", 0, 1), *lost, get("c", "1", 2, 3), get("c", "lost7", 4, 5)]))
     assert (len(definite), len(unknown)) == (3, 1)
 
 

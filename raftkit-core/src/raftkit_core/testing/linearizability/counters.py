@@ -67,13 +67,19 @@ def _values_after(operation: Operation, value: str | None) -> Iterator[str | Non
         yield from [value] if operation.found in (UNSET, value) else []
         return
     after = operation.value if isinstance(operation.value, str) else None
-    may_hold, may_fail = True, operation.if_revision is not UNSET
+    may_hold = True
+    may_fail = operation.if_revision is not UNSET
     if operation.kind == "increment":
         after = incremented(value, int(after or 1))
-        may_hold, may_fail = after is not None and operation.found in (UNSET, after), after is None
+        may_hold = after is not None and operation.found in (UNSET, after)
+        may_fail = after is None
     elif operation.kind == "cas":
-        may_hold, may_fail = operation.expected in (UNSET, value), operation.expected != value
+        may_hold = operation.expected in (UNSET, value)
+        may_fail = operation.expected != value
     elif operation.kind == "delete" and operation.outcome == "ok":
         may_hold = operation.changed is (value is not None)
-    if may_fail if operation.outcome == "refused" else may_hold:
-        yield value if operation.outcome == "refused" else after
+    if operation.outcome == "refused":
+        if may_fail:
+            yield value
+    elif may_hold:
+        yield after

@@ -134,16 +134,12 @@ class _Versions:
         )
 
 
-def compile_moves(operations: Sequence[Operation]) -> tuple[list[Move], list[Move]]:
+def _compile(operations: Sequence[Operation]) -> tuple[list[Move], list[Move], _Versions]:
     """Convert operations into two lists of moves, which are transitions between states of the key.
 
     The first list holds the moves that certainly happened. The second holds the writes of unknown outcome that another
     move could depend on.
     """
-    return _compile(operations)[:2]
-
-
-def _compile(operations: Sequence[Operation]) -> tuple[list[Move], list[Move], _Versions]:
     versions = _Versions()
     targets = [
         versions.number(operation.value, operation.revision)
