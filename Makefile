@@ -7,6 +7,9 @@ DISTRIBUTIONS := $(patsubst %,dist/raftkit_%-*,core sqlite redis http cli)
 export PATH := $(CURDIR)/.uv/bin:$(PATH)
 export UV_CACHE_DIR ?= $(CURDIR)/.uv/cache
 unexport PYTHONDONTWRITEBYTECODE # every node's process would compile its imports again
+# pip only installs into folders of the project, so these two of a user's settings do not apply.
+export PIP_REQUIRE_VIRTUALENV := 0
+export PIP_USER := 0
 
 .PHONY: help demo test lint format docs dist ci release
 

@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("make"), rea
 
 PYTHON = """#!/bin/sh
 case " $TOOLS " in *" $2 "*) ;; *) exit 1;; esac
+[ "$PIP_REQUIRE_VIRTUALENV$PIP_USER" = 00 ] || exit 1
 [ "$3" != install ] || echo pip
 """
 
@@ -22,6 +23,6 @@ def test_the_first_installer_is_used(tmp_path, tools, used):
         file.write_text(text)
         file.chmod(0o755)
     words = [shutil.which("make"), "-f", Path(__file__).parents[2] / "Makefile", ".uv/bin/uv"]
-    environment = {"PATH": str(tmp_path / "bin"), "TOOLS": tools}
+    environment = {"PATH": str(tmp_path / "bin"), "TOOLS": tools, "PIP_REQUIRE_VIRTUALENV": "1", "PIP_USER": "1"}
     done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=30)
     assert (done.stdout.strip(), done.returncode == 0, "apt install" in done.stderr) == (used, bool(used), not used)

@@ -29,7 +29,7 @@ pytest.register_assert_rewrite("raftkit_core.testing.conformance")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("raftkit_async", "run every async def test, not only those of raftkit's kits", "bool", default=False)
-    parser.addini("raftkit_not_shown", "list the cases that raftkit's kits have not shown", "bool", default=True)
+    parser.addini("raftkit_not_shown", "list what raftkit's kits and clusters have not shown", "bool", default=True)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -187,7 +187,7 @@ def _list_checks(terminalreporter: Any) -> None:
     """Say how much each check has covered in the simulated clusters of the tests that have passed."""
     passed = terminalreporter.stats.get("passed", ())
     clusters = [report.raftkit_checked for report in passed if hasattr(report, "raftkit_checked")]
-    if not clusters:
+    if not clusters or not terminalreporter.config.getini("raftkit_not_shown"):
         return
     terminalreporter.section("checks of raftkit's simulated clusters")
     for name, (counted, why_not) in _CHECKS.items():
