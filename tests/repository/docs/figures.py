@@ -20,6 +20,7 @@ from benchmarks.results import Line, read, table
 README_ROWS = {
     f"key writes: {MANY_CALLERS.name}": ("writes", f"durable writes: {MANY_CALLERS.name}"),
     f"key writes: {MANY_CLIENTS.name}": ("writes", f"durable writes: {MANY_CLIENTS.name}"),
+    f"key writes: {ALONE.name}": ("writes", f"durable writes: {ALONE.name}"),
     "commands of a class: 64 concurrent requests": ("records", "the realistic command: 64 concurrent requests"),
     "the tutorial's ticket sales: 64 concurrent requests": ("postgres", "a sale: 64 concurrent requests"),
     f"the tutorial's ticket sales: {ALONE.name}": ("postgres", f"a sale: {ALONE.name}"),
