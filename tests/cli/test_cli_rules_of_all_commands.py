@@ -87,6 +87,8 @@ def test_a_backup_that_is_cut_off_or_finds_no_room_leaves_nothing(raftkit, backu
     packed = gzip.compress(Path("state").read_bytes())
     assert "standard input is cut off" in raftkit(*words, stdin=packed[:-9]).stderr
 
+    assert "standard input is empty" in raftkit(*words, stdin=b"").stderr
+
     def fill(source, file):
         file.write(source.read(9))
         raise OSError(28, "No space left on device")

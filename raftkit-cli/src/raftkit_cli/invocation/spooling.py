@@ -51,6 +51,8 @@ def as_plain_file(name: str) -> Iterator[Path]:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkit-", dir=parent))
             if is_stream:
                 name = _copy(click.open_file(name, "rb"), os.path.join(folder, "received"))
+                if not os.path.getsize(name):
+                    raise CliError("STORAGE_CORRUPT", f"{shown} is empty", hint="check the command that writes into it")
             if _is_compressed(name):
                 name = _copy(gzip.GzipFile(name), os.path.join(folder, "unpacked"))
         except (gzip.BadGzipFile, zlib.error, EOFError) as error:
