@@ -14,6 +14,9 @@ from raftkit_http import SyncClient
     [
         ("kv set a b", "kv put"),
         ("put a b", "kv put"),
+        ("kv setex a 10 b", "--ttl"),
+        ("kv set a b EX 10", "--ttl"),
+        ("kv put a b EX 10", "--ttl"),
         ("kv decr a", "--by -1"),
         ("endpoint health", "raftkit health"),
         ("lease timetolive 1", "lease show"),

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 
 _INSTEAD = {
-    r"(kv )?set(ex)?|put": "raftkit kv put KEY VALUE",
+    r"(kv )?setex|(kv )?(set|put) .* (EX|ex)": "raftkit kv put KEY VALUE --ttl 10s",
+    r"(kv )?(set|persist)|put": "raftkit kv put KEY VALUE",
     r"get": "raftkit kv get KEY",
     r"(kv )?del": "raftkit kv delete KEY",
     r"(kv )?decr(by|ement)?": "raftkit kv increment KEY --by -1",
