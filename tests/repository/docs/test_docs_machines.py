@@ -20,7 +20,8 @@ CLASS_OPTION = "--state-machine import:boxoffice.office:Office"
 BOOTSTRAP = section("operate/members.md", "Bootstrap a cluster")
 REPLACE_DATA = section("operate/members.md", "Replace a node's data").partition("The node has forgotten")[0]
 WAIT_FOR_AUTOPILOT = "Then:\n\n```console\n$ raftkit autopilot show --wait 2m --node n3\n```\n\n"
-LOST_MAJORITY = section("operate/backup.md", "A lost majority")
+STOP_ALL = "On each machine:\n\n```console\n$ systemctl stop raftkit\n```\n\n"
+LOST_MAJORITY = section("operate/backup.md", "A lost majority").replace("2. Stop all survivors.", STOP_ALL)
 PAGES = {
     # test_docs_tutorial.py makes the copy, which is of the tutorial's cluster.
     "backup": without("operate/backup.md", "Copy production to a laptop", "A lost majority"),
