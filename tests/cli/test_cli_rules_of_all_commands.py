@@ -71,7 +71,7 @@ READERS = {
 def test_every_reader_of_backups_takes_standard_input_and_gzip(raftkit, backups):
     with_from = {name for name, parameter in parameters_of_type(click.Path) if "--from" in parameter.opts}
     assert {name for name, _ in parameters_of_type(BackupPath)} == set(READERS) | with_from
-    last = raftkit.json("snapshot", "inspect", "state")["data"]["snapshot"]["last_log_id"]["index"]
+    last = raftkit.json("snapshot", "inspect", "state")["data"]["snapshot"]["last"]["index"]
     for name, (file, rest) in READERS.items():
         plain = Path(file).read_bytes()
         Path("packed").write_bytes(packed := gzip.compress(plain))

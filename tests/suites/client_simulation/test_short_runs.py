@@ -9,7 +9,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftkit_core.errors import BadCommand, Compacted, Diverged, LockLost, NotApplied, SessionExpired, Unreachable
+from raftkit_core.errors import (
+    BadCommand,
+    Compacted,
+    Diverged,
+    LockLost,
+    NotApplied,
+    SerialReused,
+    SessionExpired,
+    Unreachable,
+)
 from raftkit_http.client.links import DirectLink, WebSocketLink
 from suites.client_simulation import operations, planted, scenes
 from suites.client_simulation.etcd_client import StreamEnded
@@ -60,6 +69,7 @@ def falsifications_of_keys(history):
     after_the_stop = history.faults[0].ended + SETTLING_SECONDS + 0.01
     during_the_stop = dict.fromkeys(["called", "returned"], max(stop.ended, after_the_stop))
     return {
+        "retries_are_recognised": (entry, {"error": SerialReused()}),
         "safe_calls_are_repeated_until_the_deadline": (last_get, failed | {"returned": last_get.called}),
         "orderly_stops_cost_no_error": (last_get, failed | during_the_stop),
         "nothing_fails_unexpectedly": (history, {"failures": ["a traceback"]}),

@@ -351,7 +351,7 @@ MACHINE = {
     "durable is not set": found_by("m5_a_machine_that_is_not", "durable = True", "durable = False"),
     "a snapshot begins at its first read": found_by(
         "m3_a_snapshot_is_of_the_moment",
-        'db.execute("SELECT 1 FROM raft_state").fetchall()',
+        "self._check_position(db)  # the first read fixes what the transaction sees",
         "",
         "RowSnapshot(accounts.dump(db),",
         "RowSnapshot((row for _ in [0] for row in accounts.dump(db)),",
@@ -433,7 +433,7 @@ MACHINE = {
     ),
     "a snapshot is read in pages without a transaction": found_by(
         "m3_views_of_thousands",
-        'db.execute("BEGIN")\n                db.execute("SELECT 1 FROM raft_state").fetchall()',
+        'db.execute("BEGIN")\n                self._check_position(db)',
         "",
         '    return db.execute("SELECT name, balance FROM accounts ORDER BY name")',
         "    def page(at):\n"
