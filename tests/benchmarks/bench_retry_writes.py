@@ -22,8 +22,10 @@ SETTINGS = '[state_machine]\nname = "import:boxoffice.office:Office"\n[raft]\nsn
 numbers = itertools.count()
 
 
-def cpu_seconds(nodes):
-    stats = [Path(f"/proc/{each.pid}/stat").read_text().rpartition(")")[2].split() for each in nodes.processes.values()]
+def cpu_seconds(cluster):
+    stats = [
+        Path(f"/proc/{each.process.pid}/stat").read_text().rpartition(")")[2].split() for each in cluster.nodes.values()
+    ]
     return time.process_time() + sum(int(each[11]) + int(each[12]) for each in stats) / os.sysconf("SC_CLK_TCK")
 
 
@@ -44,30 +46,30 @@ async def one_thread(office, calls):
     await asyncio.to_thread(lambda: [hold(office).result() for _ in range(calls)])
 
 
-async def compare(nodes, rounds, load, calls, *offices):
+async def compare(cluster, rounds, load, calls, *offices):
     """Run ``load`` on the two ``offices`` in turns. The first round only warms up."""
     costs = [[], []]
     for _ in range(rounds + 1):
         for office, found in zip(offices, costs, strict=True):
-            before = cpu_seconds(nodes)
+            before = cpu_seconds(cluster)
             await load(office, calls)
-            found.append((cpu_seconds(nodes) - before) / calls * 1e6)
+            found.append((cpu_seconds(cluster) - before) / calls * 1e6)
     plain, retried = (statistics.median(each[1:]) for each in costs)
     print(f"{load.__name__}: {plain:.0f} µs without the option, {retried:.0f} µs with it, {retried / plain - 1:+.0%}")
 
 
 async def main(folder, rounds):
     os.environ["PYTHONPATH"] = str(ROOT / "docs/examples/boxoffice/src")
-    sys.path += [os.environ["PYTHONPATH"], str(ROOT / "tests/http")]
+    sys.path += [os.environ["PYTHONPATH"], str(ROOT / "tests/support")]
     office = importlib.import_module("boxoffice.office").Office
-    async with importlib.import_module("node_processes").cluster(folder, SETTINGS) as nodes:
-        urls = list(nodes.urls.values())
+    async with importlib.import_module("real_cluster").real_cluster(folder, SETTINGS) as cluster:
+        urls = list(cluster.urls.values())
         async with Client(urls, timeout=30) as plain, Client(urls, timeout=30, retry_writes=True) as retried:
-            for name in nodes.urls:
-                await nodes.caught_up(plain, name)
-            await compare(nodes, rounds, many_tasks, 15 * CALLERS, office(plain), office(retried))
+            for name in cluster.urls:
+                await cluster.caught_up(plain, name)
+            await compare(cluster, rounds, many_tasks, 15 * CALLERS, office(plain), office(retried))
         with SyncClient(urls, timeout=30) as plain, SyncClient(urls, timeout=30, retry_writes=True) as retried:
-            await compare(nodes, rounds, one_thread, 200, office(plain), office(retried))
+            await compare(cluster, rounds, one_thread, 200, office(plain), office(retried))
 
 
 if __name__ == "__main__":

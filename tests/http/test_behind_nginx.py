@@ -14,7 +14,7 @@ from typing import Any
 
 import aiohttp
 import pytest
-from node_processes import Nodes, cluster
+from real_cluster import RealCluster, real_cluster
 from writers import Writers
 
 from raftkit_core.testing.ports import free_ports
@@ -33,12 +33,12 @@ SETTINGS = '[security]\nallowed_hosts = ["raft.example"]\n'
 AS_RAFT_EXAMPLE = {"Host": "raft.example"}
 
 
-def configuration(folder: Path, nodes: Nodes, port: int) -> str:
+def configuration(folder: Path, cluster: RealCluster, port: int) -> str:
     """Return an nginx configuration with the server block from the documentation, adapted to the test's ports."""
     found = re.search(r"```nginx\n(.*?)```", DOCUMENT.read_text(), re.DOTALL)
     assert found is not None
     server = found[1].replace("listen 80;", f"listen 127.0.0.1:{port};")
-    for name, url in nodes.urls.items():
+    for name, url in cluster.urls.items():
         server = server.replace(f"{name}.example:7401", url.removeprefix("http://"))
     assert "example:" not in server
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -51,11 +51,11 @@ def configuration(folder: Path, nodes: Nodes, port: int) -> str:
 
 
 @asynccontextmanager
-async def nginx(folder: Path, nodes: Nodes) -> AsyncIterator[str]:
-    """Run nginx in front of ``nodes``, and yield its URL."""
+async def nginx(folder: Path, cluster: RealCluster) -> AsyncIterator[str]:
+    """Run nginx in front of ``cluster``, and yield its URL."""
     [port] = free_ports(1)
     file = folder / "nginx.conf"
-    file.write_text(configuration(folder, nodes, port))
+    file.write_text(configuration(folder, cluster, port))
     arguments = ("-p", str(folder), "-c", str(file), "-e", str(folder / "nginx.log"))
     process = await asyncio.create_subprocess_exec(str(NGINX), *arguments)
     url = f"http://127.0.0.1:{port}"
@@ -111,10 +111,10 @@ class EventSource:
 
 async def test_a_rolling_restart_behind_nginx_is_not_seen_by_clients_pages_and_watches(tmp_path: Path) -> None:
     async with (
-        cluster(tmp_path, SETTINGS) as nodes,
-        nginx(tmp_path, nodes) as url,
+        real_cluster(tmp_path, SETTINGS) as cluster,
+        nginx(tmp_path, cluster) as url,
         Client([url], discover=False, timeout=20) as client,
-        Client(list(nodes.urls.values()), timeout=20) as direct,
+        Client(list(cluster.urls.values()), timeout=20) as direct,
         aiohttp.ClientSession() as http,
         client.open_session() as session,
     ):
@@ -126,14 +126,14 @@ async def test_a_rolling_restart_behind_nginx_is_not_seen_by_clients_pages_and_w
 
         writers = Writers(put)
         writing = [asyncio.ensure_future(writers.run(number)) for number in range(4)]
-        for name in nodes.urls:
-            await nodes.stop(name)
+        for name in cluster.urls:
+            await cluster.stop(name)
             for _ in range(20):
                 page = {**AS_RAFT_EXAMPLE, "Origin": "https://raft.example:8443"}
                 async with http.put(f"{url}/v1/kv/page", data=b"v", headers=page) as response:
                     assert response.status == 200, await response.text()
-            await nodes.start(name)
-            await nodes.caught_up(direct, name)
+            cluster.start(name)
+            await cluster.caught_up(direct, name)
         writers.may_stop.set()
         await asyncio.gather(*writing)
         assert writers.errors == []

@@ -16,7 +16,7 @@ from pathlib import Path
 import aiohttp
 import held_storage
 import pytest
-from node_processes import Nodes, cluster
+from real_cluster import RealCluster, real_cluster
 from writers import Writers
 
 from raftkit_http import Client
@@ -40,27 +40,27 @@ purge_batch_size = 1
 """
 
 
-async def others_pass(nodes: Nodes, name: str, probe: str) -> bool:
+async def others_pass(cluster: RealCluster, name: str, probe: str) -> bool:
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(2)) as http:
-        for other in nodes.urls.keys() - {name}:
+        for other in cluster.urls.keys() - {name}:
             try:
-                (await http.get(nodes.urls[other] + probe, raise_for_status=True)).release()
+                (await http.get(cluster.urls[other] + probe, raise_for_status=True)).release()
             except (aiohttp.ClientError, TimeoutError):
                 return False
     return True
 
 
-async def readyz(nodes: Nodes, name: str) -> bool:
-    return await others_pass(nodes, name, "/readyz")
+async def readyz(cluster: RealCluster, name: str) -> bool:
+    return await others_pass(cluster, name, "/readyz")
 
 
-async def livez(nodes: Nodes, name: str) -> bool:
-    return await others_pass(nodes, name, "/livez")
+async def livez(cluster: RealCluster, name: str) -> bool:
+    return await others_pass(cluster, name, "/livez")
 
 
-async def can_stop(nodes: Nodes, name: str) -> bool:
-    command = [sys.executable, "-m", "raftkit_cli", "-e", ",".join(nodes.urls.values()), "health", "--can-stop", name]
-    process = await asyncio.create_subprocess_exec(*command, cwd=nodes.folder, stdout=PIPE, stderr=STDOUT)
+async def can_stop(cluster: RealCluster, name: str) -> bool:
+    command = [sys.executable, "-m", "raftkit_cli", "-e", ",".join(cluster.urls.values()), "health", "--can-stop", name]
+    process = await asyncio.create_subprocess_exec(*command, cwd=cluster.folder, stdout=PIPE, stderr=STDOUT)
     output, _ = await process.communicate()
     assert process.returncode in (0, 4, 5), output
     return process.returncode == 0
@@ -86,17 +86,17 @@ async def purge(client: Client, url: str, index: int) -> None:
             await asyncio.sleep(0.5)
 
 
-async def restart_in_turn(nodes: Nodes, client: Client, guide) -> None:
+async def restart_in_turn(cluster: RealCluster, client: Client, guide) -> None:
     async def stop_when_allowed(name: str) -> None:
         async with asyncio.timeout(60):
-            while not await guide(nodes, name):  # noqa: ASYNC110
+            while not await guide(cluster, name):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
-        await nodes.stop(name)
+        await cluster.stop(name)
         await asyncio.sleep(DOWN_SECONDS)
 
     leader = str((await client.status()).leader)
-    first, last = sorted(nodes.urls.keys() - {leader})
-    disk, snapshot = nodes.folder / last / "log.hold", nodes.folder / first / "snapshot.hold"
+    first, last = sorted(cluster.urls.keys() - {leader})
+    disk, snapshot = cluster.folder / last / "log.hold", cluster.folder / first / "snapshot.hold"
     async with asyncio.TaskGroup() as faults:
         disk.touch()
         await felt(disk)
@@ -106,26 +106,26 @@ async def restart_in_turn(nodes: Nodes, client: Client, guide) -> None:
         await stop_when_allowed(first)
 
     await client.kv_put("missed", b"by the first node")
-    missed = (await client.status_of(nodes.urls[leader])).applied
+    missed = (await client.status_of(cluster.urls[leader])).applied
     for name in (leader, last):  # so that the first node needs a snapshot, whoever leads
-        await purge(client, nodes.urls[name], missed)
+        await purge(client, cluster.urls[name], missed)
     async with asyncio.TaskGroup() as faults:
         snapshot.touch()
-        await nodes.start(first)
+        cluster.start(first)
         await felt(snapshot)
         faults.create_task(release_later(snapshot))
         for name in (leader, last):
             await stop_when_allowed(name)
-            await nodes.start(name)
-    await nodes.caught_up(client, last)
+            cluster.start(name)
+    await cluster.caught_up(client, last)
 
 
 async def outages(folder: Path, guide) -> tuple[list[float], list[str]]:
     """Restart a new cluster under a writer. Return the gaps in writes that outlast an election, and the errors."""
     held_storage.install(folder)
-    async with cluster(folder, SETTINGS) as nodes, Client(list(nodes.urls.values()), timeout=60) as client:
-        for name in nodes.urls:
-            await nodes.caught_up(client, name)
+    async with real_cluster(folder, SETTINGS) as cluster, Client(list(cluster.urls.values()), timeout=60) as client:
+        for name in cluster.urls:
+            await cluster.caught_up(client, name)
         async with client.open_session() as session, asyncio.TaskGroup() as tasks:
             times = [time.monotonic()]
 
@@ -137,7 +137,7 @@ async def outages(folder: Path, guide) -> tuple[list[float], list[str]]:
 
             writers = Writers(put, at_least=1)
             tasks.create_task(writers.run(0))
-            await restart_in_turn(nodes, client, guide)
+            await restart_in_turn(cluster, client, guide)
             writers.may_stop.set()
         times.append(time.monotonic())
         held = {item.key: item.revision for item in await client.kv_list("w", limit=100_000)}

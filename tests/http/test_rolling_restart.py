@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from node_processes import cluster
+from real_cluster import real_cluster
 from writers import Writers
 
 from raftkit_core.types.kv import Put, WriteResult
@@ -21,9 +21,9 @@ WRITERS = 8
 @pytest.mark.claim("rule-lost-answers-leaders")
 @pytest.mark.parametrize("how", ["session", "plain"])
 async def test_a_rolling_restart_under_writers_shows_no_error_and_loses_nothing(tmp_path: Path, how: str) -> None:
-    async with cluster(tmp_path) as nodes, Client(list(nodes.urls.values()), timeout=20) as client:
-        for name in nodes.urls:
-            await nodes.caught_up(client, name)
+    async with real_cluster(tmp_path) as cluster, Client(list(cluster.urls.values()), timeout=20) as client:
+        for name in cluster.urls:
+            await cluster.caught_up(client, name)
         async with client.open_session() as session:
 
             async def put_once(key: str) -> Any:
@@ -36,10 +36,10 @@ async def test_a_rolling_restart_under_writers_shows_no_error_and_loses_nothing(
             writing = [asyncio.ensure_future(writers.run(number)) for number in range(WRITERS)]
             seconds: dict[str, float] = {}
             leader = (await client.status()).leader
-            for name in sorted(nodes.urls, key=lambda node: node != leader):
-                seconds[name] = await nodes.stop(name)
-                await nodes.start(name)
-                await nodes.caught_up(client, name)
+            for name in sorted(cluster.urls, key=lambda node: node != leader):
+                seconds[name] = await cluster.stop(name)
+                cluster.start(name)
+                await cluster.caught_up(client, name)
             writers.may_stop.set()
             await asyncio.gather(*writing)
             print(f"{how}: {len(writers.written)} writes, slowest {writers.slowest:.2f} s, stops {seconds}")
@@ -50,9 +50,9 @@ async def test_a_rolling_restart_under_writers_shows_no_error_and_loses_nothing(
 
 
 async def test_killing_leaders_causes_no_errors_or_duplicate_writes_in_a_session(tmp_path: Path) -> None:
-    async with cluster(tmp_path) as nodes, Client(list(nodes.urls.values()), timeout=20) as client:
-        for name in nodes.urls:
-            await nodes.caught_up(client, name)
+    async with real_cluster(tmp_path) as cluster, Client(list(cluster.urls.values()), timeout=20) as client:
+        for name in cluster.urls:
+            await cluster.caught_up(client, name)
         async with client.open_session() as session:
 
             async def put_once(key: str) -> Any:
@@ -63,10 +63,10 @@ async def test_killing_leaders_causes_no_errors_or_duplicate_writes_in_a_session
             writing = [asyncio.ensure_future(writers.run(number)) for number in range(WRITERS)]
             for _ in range(3):
                 leader = str((await client.status()).leader)
-                await nodes.kill(leader)
+                cluster.kill(leader)
                 await asyncio.sleep(1.5)
-                await nodes.start(leader)
-                await nodes.caught_up(client, leader)
+                cluster.start(leader)
+                await cluster.caught_up(client, leader)
             writers.may_stop.set()
             await asyncio.gather(*writing)
             print(f"kill -9: {len(writers.written)} writes, slowest {writers.slowest:.2f} s")

@@ -13,7 +13,7 @@ from typing import Any
 
 import aiohttp
 import pytest
-from node_processes import Nodes, cluster
+from real_cluster import RealCluster, real_cluster
 
 from raftkit_core.errors import LeaseNotFound
 from raftkit_core.testing.ports import free_ports
@@ -27,12 +27,12 @@ SILENT = {"raftkit_proposals_failed_total"}
 """Metrics that have no samples in a healthy cluster."""
 
 
-def configuration(nodes: Nodes) -> str:
+def configuration(cluster: RealCluster) -> str:
     """Return the documented Prometheus configuration, adapted to these nodes, plain HTTP and shorter intervals."""
     found = re.search(r"```yaml\n(.*?)```", (DOCS / "operate/monitoring.md").read_text(), re.DOTALL)
     assert found is not None
     text = found[1].replace("15s", "1s\n  evaluation_interval: 1s").replace("alerts.yml", str(DOCS / "alerts.yml"))
-    for name, url in nodes.urls.items():
+    for name, url in cluster.urls.items():
         text = text.replace(f"10.0.0.{name[1:]}:7401", url.removeprefix("http://"))
     assert "10.0.0." not in text
     text = re.sub(r"^ +(scheme|tls_config|authorization):.*\n", "", text, flags=re.MULTILINE)
@@ -69,10 +69,10 @@ class Api:
 
 
 @asynccontextmanager
-async def prometheus(folder: Path, nodes: Nodes) -> AsyncIterator[Api]:
+async def prometheus(folder: Path, cluster: RealCluster) -> AsyncIterator[Api]:
     [port] = free_ports(1)
     file = folder / "prometheus.yml"
-    file.write_text(configuration(nodes))
+    file.write_text(configuration(cluster))
     with (folder / "prometheus.log").open("wb") as log:
         process = await asyncio.create_subprocess_exec(
             str(PROMETHEUS),
@@ -95,12 +95,12 @@ async def prometheus(folder: Path, nodes: Nodes) -> AsyncIterator[Api]:
 async def test_rules_and_dashboard_use_served_metrics_and_a_lost_quorum_fires_an_alert(tmp_path: Path) -> None:
     dashboard = json.loads((DOCS / "grafana-dashboard.json").read_text())
     async with (
-        cluster(tmp_path) as nodes,
-        prometheus(tmp_path, nodes) as api,
-        Client(list(nodes.urls.values())) as client,
+        real_cluster(tmp_path) as cluster,
+        prometheus(tmp_path, cluster) as api,
+        Client(list(cluster.urls.values())) as client,
     ):
-        for name in nodes.urls:
-            await nodes.caught_up(client, name)
+        for name in cluster.urls:
+            await cluster.caught_up(client, name)
         await api.wait_for("sum(raftkit_has_leader)", 3)
         for number in range(30):
             await client.kv_put("k", str(number).encode())
@@ -115,7 +115,7 @@ async def test_rules_and_dashboard_use_served_metrics_and_a_lost_quorum_fires_an
         rules = [rule for group in (await api.get("rules"))["groups"] for rule in group["rules"]]
         assert {rule["health"] for rule in rules} == {"ok"}
         await api.wait_for('absent(ALERTS{alertname=~"RaftkitNo.*"})', 1)
-        await nodes.kill("n1")
-        await nodes.kill("n2")
+        cluster.kill("n1")
+        cluster.kill("n2")
         await api.wait_for('count(ALERTS{alertname="RaftkitNoLeader"})', 1)
         await api.wait_for('count(ALERTS{alertname="RaftkitNodeDown"})', 2)

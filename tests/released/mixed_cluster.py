@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from nodes import RealCluster, others, pick_leader_first
 from old_version import releases_since
+from trials import TrialCluster, others, pick_leader_first
 from waiting import eventually
 from writers import Writers
 
@@ -55,7 +55,7 @@ def storage_of(version: str) -> str:
     return SEGMENTS if version in RELEASES_ON_SEGMENTS else SQLITE
 
 
-def start(cluster: RealCluster, node_id: str, release: Release) -> None:
+def start(cluster: TrialCluster, node_id: str, release: Release) -> None:
     node = cluster.nodes[node_id]
     node.python, node.machine = release.python, release.machine
     cluster.start(node_id)
@@ -64,9 +64,9 @@ def start(cluster: RealCluster, node_id: str, release: Release) -> None:
 @contextlib.contextmanager
 def started(
     folder: Path, *releases: Release, founders: Collection[str] | None = None, storage: str = SQLITE
-) -> Iterator[RealCluster]:
+) -> Iterator[TrialCluster]:
     """Start a cluster with one node for each release. Only ``founders`` begin it (None: all nodes)."""
-    cluster = RealCluster(folder, len(releases), storage=storage, settings=SETTINGS)
+    cluster = TrialCluster(folder, len(releases), storage=storage, settings=SETTINGS)
     with pytest.MonkeyPatch.context() as environment, cluster:
         environment.setenv("PYTHONPATH", str(Path(__file__).parent))  # where nodes find inventory.py
         for node, release in zip(cluster.nodes.values(), releases, strict=True):
@@ -78,7 +78,7 @@ def started(
         yield cluster
 
 
-async def lead(cluster: RealCluster, node_id: str) -> None:
+async def lead(cluster: TrialCluster, node_id: str) -> None:
     """Hand leadership to ``node_id`` and wait until it leads."""
     async with asyncio.timeout(60):
         while await cluster.leader() != node_id:
@@ -86,7 +86,7 @@ async def lead(cluster: RealCluster, node_id: str) -> None:
             await asyncio.sleep(0.2)
 
 
-async def risen(cluster: RealCluster, machine: str) -> None:
+async def risen(cluster: TrialCluster, machine: str) -> None:
     """Wait until every node says that ``machine`` is at level 2."""
 
     async def is_risen() -> bool:
@@ -96,7 +96,7 @@ async def risen(cluster: RealCluster, machine: str) -> None:
     await eventually(is_risen)
 
 
-async def replace(cluster: RealCluster, release: Release) -> None:
+async def replace(cluster: TrialCluster, release: Release) -> None:
     """Restart the nodes one by one on ``release``, alternating between a clean stop and a kill.
 
     After each restart, the restarted node leads for a moment. Then a node that still runs the other release leads, if
@@ -118,7 +118,7 @@ async def replace(cluster: RealCluster, release: Release) -> None:
                 break
 
 
-async def upgrade_under_kills(cluster: RealCluster, old: Release, new: Release, chance: random.Random) -> None:
+async def upgrade_under_kills(cluster: TrialCluster, old: Release, new: Release, chance: random.Random) -> None:
     """Bring all nodes from ``old`` to ``new`` in any order, one of them back and forth, while others are killed."""
     first, second, last = chance.sample(list(cluster.nodes), 3)
     steps = [(first, new), (second, new), (last, new)]
@@ -141,7 +141,7 @@ async def upgrade_under_kills(cluster: RealCluster, old: Release, new: Release, 
 
 
 @contextlib.asynccontextmanager
-async def session_writers(cluster: RealCluster) -> AsyncIterator[Writers]:
+async def session_writers(cluster: TrialCluster) -> AsyncIterator[Writers]:
     """Write each key once, under a client session, and watch. At the end the cluster must hold exactly what was
     acknowledged, and the watch must have reported every write."""
     async with Client(cluster.addresses, timeout=20) as client, client.open_session() as session:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from mixed_cluster import SETTINGS, SQLITE, TODAY, lead, session_writers
-from nodes import RealCluster
+from trials import TrialCluster
 from waiting import eventually
 
 from raftkit_core import AutopilotPolicy
@@ -64,7 +64,7 @@ async def test_a_node_joins_only_after_the_last_upgrade_and_no_write_is_lost(
             with pytest.raises(LevelTooLow, match="runs an older raftkit"):
                 await client.set_autopilot(AutopilotPolicy(admit=("n*",)))
 
-    with RealCluster(tmp_path, 4, storage=SQLITE, settings=SETTINGS) as cluster:
+    with TrialCluster(tmp_path, 4, storage=SQLITE, settings=SETTINGS) as cluster:
         seeds = [cluster.nodes[member].peer for member in MEMBERS]
         (tmp_path / "joining.toml").write_text(f"{SETTINGS}[node]\njoin = {json.dumps(seeds)}\n")
         for member in MEMBERS:

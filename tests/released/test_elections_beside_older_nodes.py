@@ -4,8 +4,8 @@ import fuse_disk
 import pytest
 from mixed_cluster import SEGMENTS, TODAY, Release, lead, started
 from nemeses import fuse_disks
-from nodes import RealCluster, trial
 from old_version import releases_since
+from trials import TrialCluster, trial
 from waiting import eventually
 
 from raftkit_core.clock import SystemClock
@@ -74,7 +74,7 @@ async def test_both_releases_serve_under_kills_and_a_slow_disk(version, old_pyth
             await cluster.started()
         disks["n1"].ask("slow 0")
 
-    with fuse_disks(tmp_path, 1) as disks, RealCluster(tmp_path, folders={"n1": disks["n1"].mount / "n1"}) as cluster:
+    with fuse_disks(tmp_path, 1) as disks, TrialCluster(tmp_path, folders={"n1": disks["n1"].mount / "n1"}) as cluster:
         cluster.nodes["n2"].python = old_python
         cluster.start()
         await trial(cluster, faults, seed=82, keep=tmp_path)

@@ -5,7 +5,7 @@ import time
 
 import pytest
 from mixed_cluster import SEGMENTS, TODAY, Release, lead, replace, session_writers, started
-from nodes import others
+from trials import others
 
 from raftkit_core.types.keys import KeyRange, Range
 from raftkit_http import Client

@@ -25,8 +25,8 @@ from mixed_cluster import (
     storage_of,
     upgrade_under_kills,
 )
-from nodes import RealCluster, said, trial
 from seeding import seeds
+from trials import TrialCluster, said, trial
 
 from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.membership import Node
@@ -46,7 +46,7 @@ def last_releases_and(*versions: str) -> pytest.MarkDecorator:
 async def test_nodes_are_replaced_one_by_one_forward_and_back(version: str, old_python: str, tmp_path: Path) -> None:
     """No acknowledged write is lost, none takes effect twice, the history is linearizable, the digests agree."""
 
-    async def forward_and_back(cluster: RealCluster, _chance: random.Random) -> None:
+    async def forward_and_back(cluster: TrialCluster, _chance: random.Random) -> None:
         async with session_writers(cluster):
             await replace(cluster, Release(TODAY))
             await replace(cluster, Release(old_python))
@@ -83,7 +83,7 @@ async def test_an_upgrade_under_kills_loses_and_doubles_nothing(
     machines = [("kv", "import:inventory:MemoryKv"), ("sqlite-kv", "import:inventory:DurableKv")][seed % 2]
     old, new = Release(released_python, machines[0]), Release(TODAY, machines[1])
 
-    async def upgrade(cluster: RealCluster, chance: random.Random) -> None:
+    async def upgrade(cluster: TrialCluster, chance: random.Random) -> None:
         async with session_writers(cluster) as writers:
             await upgrade_under_kills(cluster, old, new, chance)
             await risen(cluster, "kv/1")

@@ -18,7 +18,7 @@ NEW = Release(TODAY, MACHINE)
 
 
 def storage(node, *arguments, python=None):
-    store = ["--id", node.id, "--cluster", "faults", "--data-dir", node.folder, "--state-machine", MACHINE]
+    store = ["--id", node.id, "--data-dir", node.folder, "--state-machine", MACHINE]
     command = [python or node.python, "-m", "raftkit_cli", "--yes", "storage", *arguments, *store]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     return done.returncode, " ".join((done.stdout + done.stderr).split())

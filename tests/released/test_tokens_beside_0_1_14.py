@@ -9,7 +9,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 from mixed_cluster import SETTINGS, SQLITE, TODAY, Release, start
-from nodes import RealCluster
+from trials import TrialCluster
 from waiting import eventually
 
 from raftkit_core.admin.tokens import new_token, revoke_token
@@ -33,7 +33,7 @@ async def test_an_older_node_refuses_restricted_tokens_and_follows_the_rest_of_t
         new_token(path, "prometheus", "monitor"),
         new_token(path, "cron", "backup"),
     ]
-    with RealCluster(tmp_path, storage=SQLITE, settings=f'{SETTINGS}[security]\ntokens = "{path}"\n') as cluster:
+    with TrialCluster(tmp_path, storage=SQLITE, settings=f'{SETTINGS}[security]\ntokens = "{path}"\n') as cluster:
         cluster.nodes["n1"].python = python_0_1_14
         cluster.start()
         old, new = cluster.nodes["n1"].listen, cluster.nodes["n2"].listen

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from mixed_cluster import TODAY, Release, replace, session_writers, storage_of
-from nodes import RealCluster, said, trial
 from old_version import releases_since
+from trials import TrialCluster, said, trial
 from waiting import eventually
 
 from raftkit_core.types.kv import Put
@@ -52,7 +52,7 @@ async def stored(client: Client) -> dict[str, int]:
 async def test_all_data_and_a_lock_outlast_the_upgrade(
     version: str, machine: str, old_python: str, tmp_path: Path
 ) -> None:
-    async def upgrade(cluster: RealCluster, _chance: random.Random) -> None:
+    async def upgrade(cluster: TrialCluster, _chance: random.Random) -> None:
         async with Client(cluster.addresses, timeout=60) as client:
             written = await fill(client)
             async with session_writers(cluster) as writers, client.lock("report"):
@@ -69,7 +69,7 @@ async def test_all_data_and_a_lock_outlast_the_upgrade(
             await eventually(has_expired)
             assert await stored(client) == written
 
-    with RealCluster(tmp_path, 3, storage=storage_of(version), settings="") as cluster:
+    with TrialCluster(tmp_path, 3, storage=storage_of(version), settings="") as cluster:
         for node in cluster.nodes.values():
             node.python, node.machine = old_python, machine
         cluster.start()

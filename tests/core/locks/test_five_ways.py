@@ -4,14 +4,13 @@ Clients are given only the leader's address. Embedded nodes join as learners.
 """
 
 import asyncio
-import signal
 import socket
 import sys
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
-from node_processes import cluster
+from real_cluster import real_cluster
 from waiting import eventually
 
 from raftkit_core import Node
@@ -30,18 +29,18 @@ while :; do sleep 0.05; done
 
 
 class Scene:
-    def __init__(self, way, nodes, rival):
-        self.way, self.nodes, self.rival, self.folder = way, nodes, rival, nodes.folder
+    def __init__(self, way, cluster, rival):
+        self.way, self.cluster, self.rival, self.folder = way, cluster, rival, cluster.folder
 
     async def start(self, job="hold", ttl=3):
         self.leader = (await self.rival.status()).leader
-        url, (own,) = self.nodes.urls[self.leader], free_urls(1)
+        url, (own,) = self.cluster.urls[self.leader], free_urls(1)
         words = [Path(__file__).with_name("lock_program.py"), self.way, job, url, str(ttl), own]
         if self.way == "cli":
             hold = ["lock", "job", "--ttl", str(ttl), "--", "sh", "-c", SHELL]
             words = ["-m", "raftkit_cli", "-e", url, *(hold if job == "hold" else ["kv", "watch", "--list", "cfg/"])]
         with (self.folder / "output").open("w") as output:
-            self.process = self.nodes.processes["program"] = await asyncio.create_subprocess_exec(
+            self.process = await asyncio.create_subprocess_exec(
                 sys.executable, "-u", *words, cwd=self.folder, stdout=output, stderr=output
             )
         if "Raft" in self.way:
@@ -65,14 +64,17 @@ class Scene:
 
 @asynccontextmanager
 async def scene_of(way, folder):
-    async with cluster(folder) as nodes, Client(list(nodes.urls.values())) as rival:
-        scene = Scene(way, nodes, rival)
+    async with real_cluster(folder) as cluster, Client(list(cluster.urls.values())) as rival:
+        scene = Scene(way, cluster, rival)
         await eventually(lambda: scene.is_free(0), ignoring=RaftError)
         try:
             yield scene
         finally:
             print(scene.output)
             (folder / "finish").touch()
+            with suppress(ProcessLookupError):
+                scene.process.kill()
+            await scene.process.wait()
 
 
 async def test_a_lock_is_renewed_during_a_slow_shutdown_and_released_after_it(way, tmp_path):
@@ -105,7 +107,7 @@ async def test_a_holder_keeps_its_lock_when_its_only_node_freezes(way, tmp_path)
     async with scene_of(way, tmp_path) as scene:
         await scene.start(ttl=6)
         await scene.says("begins")
-        scene.nodes.processes[scene.leader].send_signal(signal.SIGSTOP)
+        scene.cluster.pause(scene.leader)
         assert not await scene.is_free(7)
         assert "cleans" not in scene.output
 
@@ -121,11 +123,11 @@ async def test_a_waiter_outlasts_an_outage_and_its_old_session_is_closed(way, tm
 
         (waiter,) = await eventually(waiters, ignoring=RaftError)
         assert waiter.pid == scene.process.pid
-        for name in scene.nodes.urls:
-            await scene.nodes.kill(name)
+        for name in scene.cluster.urls:
+            scene.cluster.kill(name)
         await asyncio.sleep(7.5)  # longer than the waiter's session lasts, and than a request's timeout
-        for name in scene.nodes.urls:
-            await scene.nodes.start(name)
+        for name in scene.cluster.urls:
+            scene.cluster.start(name)
         with suppress(RaftError):
             await lock.release()
         await scene.says("begins")
@@ -139,7 +141,7 @@ async def test_list_and_watch_delivers_every_change_although_its_node_freezes(wa
         await scene.says("cfg/a")
         await session.kv_transaction([Put("cfg/b", b""), Put("other", b""), Put("cfg/c", b"")])
         await scene.says("cfg/c")
-        scene.nodes.processes[scene.leader].send_signal(signal.SIGSTOP)
+        scene.cluster.pause(scene.leader)
         await session.write(Put("cfg/d", b""), timeout=60)
         await scene.says("cfg/d")
         assert [word for word in scene.output.split() if "cfg/" in word] == ["cfg/a", "cfg/b", "cfg/c", "cfg/d"]
@@ -152,7 +154,7 @@ async def test_an_operator_finds_and_evicts_the_holder(way, tmp_path):
         await scene.says("begins")
 
         async def raftkit(*words):
-            words = ["-m", "raftkit_cli", "-e", scene.nodes.urls[scene.leader], "session", *words]
+            words = ["-m", "raftkit_cli", "-e", scene.cluster.urls[scene.leader], "session", *words]
             process = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=asyncio.subprocess.PIPE)
             return (await process.communicate())[0].decode()
 

@@ -13,28 +13,28 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from fuse_disk import FuseDisk
-from nodes import RealCluster, others, pick_leader_first
 from tcp_proxy import Links, Proxy, owner_among
+from trials import TrialCluster, others, pick_leader_first
 
 from raftkit_core.testing.ports import free_ports
 
 # --- processes ------------------------------------------------------------------------------------------------------
 
 
-async def recovered(cluster: RealCluster, chance: random.Random) -> None:
+async def recovered(cluster: TrialCluster, chance: random.Random) -> None:
     """Wait until all nodes work again, so that the next fault has acknowledged writes to lose."""
     await cluster.started()
     await cluster.progress(chance.randint(10, 60))
 
 
-async def pick_victims(cluster: RealCluster, chance: random.Random, turn: int) -> list[str]:
+async def pick_victims(cluster: TrialCluster, chance: random.Random, turn: int) -> list[str]:
     """In turns: one node, all nodes, and a majority. The first is the leader at least half of the time."""
     count = [1, len(cluster.nodes), len(cluster.nodes) // 2 + 1][turn % 3]
     first = await pick_leader_first(cluster, chance, cluster.nodes)
     return [first, *chance.sample(others(cluster, first), count - 1)]
 
 
-async def kills(cluster: RealCluster, chance: random.Random, *, rounds: int = 8) -> None:
+async def kills(cluster: TrialCluster, chance: random.Random, *, rounds: int = 8) -> None:
     """Kill nodes and start them again. In every fourth round, one is killed once more while it recovers."""
     for turn in range(rounds):
         await recovered(cluster, chance)
@@ -51,7 +51,7 @@ async def kills(cluster: RealCluster, chance: random.Random, *, rounds: int = 8)
             cluster.start(victims[0])
 
 
-async def pauses(cluster: RealCluster, chance: random.Random, *, rounds: int = 6) -> None:
+async def pauses(cluster: TrialCluster, chance: random.Random, *, rounds: int = 6) -> None:
     """Pause nodes for less and for more than a lease and an election. A resumed leader must not serve stale reads."""
     for _ in range(rounds):
         await asyncio.sleep(chance.uniform(0.2, 0.8))
@@ -61,7 +61,7 @@ async def pauses(cluster: RealCluster, chance: random.Random, *, rounds: int = 6
         cluster.nodes[victim].resume()
 
 
-async def transfers(cluster: RealCluster, chance: random.Random, *, rounds: int = 6) -> None:
+async def transfers(cluster: TrialCluster, chance: random.Random, *, rounds: int = 6) -> None:
     """Transfer the leadership. Half of the time, kill the old or the new leader at once."""
     for _ in range(rounds):
         await asyncio.sleep(chance.uniform(0.2, 0.8))
@@ -113,7 +113,7 @@ class PowerCuts:
         self._always_all = always_all
         self._after_kills = after_kills
 
-    async def __call__(self, cluster: RealCluster, chance: random.Random) -> None:
+    async def __call__(self, cluster: TrialCluster, chance: random.Random) -> None:
         for turn in range(self._rounds):
             await recovered(cluster, chance)
             victims = list(cluster.nodes) if self._always_all else await pick_victims(cluster, chance, turn)
@@ -127,7 +127,7 @@ class PowerCuts:
             )
             cluster.start(*victims)
 
-    async def _kill_and_restart(self, cluster: RealCluster, victims: list[str], call: str) -> None:
+    async def _kill_and_restart(self, cluster: TrialCluster, victims: list[str], call: str) -> None:
         first = cluster.nodes[victims[0]]
         cluster.may_die.add(first.id)
         self._disks[first.id].ask(f"kill {first.process.pid} before {call}")
@@ -135,23 +135,23 @@ class PowerCuts:
         assert first.exit_code == -signal.SIGKILL, first.tail()
         for victim in victims:
             cluster.kill(victim)
-        cluster.mend()
+        cluster.repair()
         await cluster.started()
 
 
 # --- links ----------------------------------------------------------------------------------------------------------
 
-LinkNemesis = Callable[[Links, RealCluster, random.Random, int], Awaitable[None]]
+LinkNemesis = Callable[[Links, TrialCluster, random.Random, int], Awaitable[None]]
 
 
 @asynccontextmanager
-async def proxied(folder: Path, count: int = 3, machine: str = "kv") -> AsyncIterator[tuple[RealCluster, Links]]:
+async def proxied(folder: Path, count: int = 3, machine: str = "kv") -> AsyncIterator[tuple[TrialCluster, Links]]:
     """A running cluster whose members reach each other through proxies. Clients connect directly."""
     ports = free_ports(2 * count)
     names = [f"n{number}" for number in range(1, count + 1)]
     listen = {name: f"http://127.0.0.1:{port}" for name, port in zip(names, ports[:count], strict=True)}
     peer = {name: f"http://127.0.0.1:{port}" for name, port in zip(names, ports[count:], strict=True)}
-    with RealCluster(folder, count, machine=machine, listen=listen, peer=peer) as cluster:
+    with TrialCluster(folder, count, machine=machine, listen=listen, peer=peer) as cluster:
 
         def pids() -> dict[str, int]:
             return {node.id: node.process.pid for node in cluster.nodes.values() if node.process is not None}
@@ -168,7 +168,7 @@ async def proxied(folder: Path, count: int = 3, machine: str = "kv") -> AsyncIte
                 await proxy.close()
 
 
-async def slow(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
+async def slow(links: Links, cluster: TrialCluster, chance: random.Random, rounds: int) -> None:
     """Delay each direction by between about a heartbeat interval and an election timeout."""
     for _ in range(rounds):
         for source in cluster.nodes:
@@ -179,7 +179,7 @@ async def slow(links: Links, cluster: RealCluster, chance: random.Random, rounds
         await asyncio.sleep(2)
 
 
-async def one_way(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
+async def one_way(links: Links, cluster: TrialCluster, chance: random.Random, rounds: int) -> None:
     """Cut links one way, so that a node can send but not receive, or the reverse."""
     for turn in range(rounds):
         victim = await pick_leader_first(cluster, chance, cluster.nodes)
@@ -191,7 +191,7 @@ async def one_way(links: Links, cluster: RealCluster, chance: random.Random, rou
         await asyncio.sleep(0.7)
 
 
-async def partitions(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
+async def partitions(links: Links, cluster: TrialCluster, chance: random.Random, rounds: int) -> None:
     """Isolate the leader, and break open connections."""
     for _ in range(rounds):
         victim = await pick_leader_first(cluster, chance, cluster.nodes)
@@ -203,7 +203,7 @@ async def partitions(links: Links, cluster: RealCluster, chance: random.Random, 
         await asyncio.sleep(0.7)
 
 
-async def repeats(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
+async def repeats(links: Links, cluster: TrialCluster, chance: random.Random, rounds: int) -> None:
     """Every third frame arrives twice, and sometimes late."""
     for source in cluster.nodes:
         for target in others(cluster, source):
@@ -216,7 +216,7 @@ async def repeats(links: Links, cluster: RealCluster, chance: random.Random, rou
     cluster.counts["repeated frame"] += links.repeated
 
 
-async def garbles(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
+async def garbles(links: Links, cluster: TrialCluster, chance: random.Random, rounds: int) -> None:
     """Garble one frame in twenty. A garbled frame must close its connection and do no other harm."""
     for source in cluster.nodes:
         for target in others(cluster, source):
@@ -228,10 +228,10 @@ async def garbles(links: Links, cluster: RealCluster, chance: random.Random, rou
     cluster.counts["garbled frame"] += links.garbled
 
 
-def on(links: Links, nemesis: LinkNemesis, rounds: int = 4) -> Callable[[RealCluster, random.Random], Awaitable[None]]:
+def on(links: Links, nemesis: LinkNemesis, rounds: int = 4) -> Callable[[TrialCluster, random.Random], Awaitable[None]]:
     """Adapt ``nemesis`` for ``trial``, and heal the links afterwards."""
 
-    async def break_links(cluster: RealCluster, chance: random.Random) -> None:
+    async def break_links(cluster: TrialCluster, chance: random.Random) -> None:
         await cluster.until(lambda: {("n1", "n2"), ("n2", "n1")} <= set(links.links), "the proxy knows who dials")
         await nemesis(links, cluster, chance, rounds)
         links.heal()

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from nodes import RealCluster
+from trials import TrialCluster
 
 from raftkit_core.errors import NoSpace
 from raftkit_http import Client
@@ -61,7 +61,7 @@ async def caught_up(cluster):
 @pytest.mark.parametrize("value_bytes", [3000, 400_000])
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
 async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tmp_path):
-    with RealCluster(tmp_path, machine=machine, folders=disks, settings="") as cluster:
+    with TrialCluster(tmp_path, machine=machine, folders=disks, settings="") as cluster:
         cluster.start()
         await cluster.serving()
         async with Client(cluster.addresses, timeout=30) as client:

@@ -31,20 +31,20 @@ from nemeses import (
     slow,
     transfers,
 )
-from nodes import Nemesis, RealCluster, said, trial
 from seeding import seeds
+from trials import Nemesis, TrialCluster, said, trial
 from users import CLASS
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 
 MACHINES = {"keys": "kv", "class": CLASS}
 
-Scene = tuple[RealCluster, list[Nemesis]]
+Scene = tuple[TrialCluster, list[Nemesis]]
 
 
 @asynccontextmanager
 async def killed(folder: Path, machine: str, rounds: int, count: int = 3) -> AsyncIterator[Scene]:
-    with RealCluster(folder, count, machine=machine) as cluster:
+    with TrialCluster(folder, count, machine=machine) as cluster:
         cluster.start()
         yield cluster, [partial(kills, rounds=rounds)]
 
@@ -53,7 +53,7 @@ async def killed(folder: Path, machine: str, rounds: int, count: int = 3) -> Asy
 async def cut(folder: Path, machine: str, rounds: int, *, after_kills: bool = False) -> AsyncIterator[Scene]:
     with fuse_disks(folder, 3) as disks:
         folders = {name: disk.mount / "data" for name, disk in disks.items()}
-        with RealCluster(folder, machine=machine, folders=folders) as cluster:
+        with TrialCluster(folder, machine=machine, folders=folders) as cluster:
             cluster.start()
             yield cluster, [PowerCuts(disks, rounds, after_kills=after_kills)]
 
@@ -83,7 +83,7 @@ def test_a_round_of_faults_loses_nothing(name: str, seed: int, tmp_path: Path) -
 
 
 async def run_round(seed: int, machine: str, folder: Path) -> None:
-    async def strike(cluster: RealCluster, chance: random.Random) -> None:
+    async def strike(cluster: TrialCluster, chance: random.Random) -> None:
         await cluster.started()
         while not all(each.purged for each in (await cluster.statuses()).values()):
             await cluster.progress(50)  # every restart shall need a snapshot

@@ -18,7 +18,8 @@ from pathlib import Path
 import pytest
 from in_folders import flip_text
 from live_folders import contents
-from nodes import SETTLE_S, RealCluster, RealNode, pick_leader_first, said, trial
+from real_cluster import SETTLE_S, RealNode
+from trials import TrialCluster, pick_leader_first, said, trial
 
 from raftkit_core import AutopilotPolicy, Node
 from raftkit_core.clock import SystemClock
@@ -47,11 +48,11 @@ OUTCOMES = {"has moved its data": "rejoined", "has skipped damaged": "skipped", 
 
 
 @asynccontextmanager
-async def piloted(folder: Path) -> AsyncIterator[RealCluster]:
+async def piloted(folder: Path) -> AsyncIterator[TrialCluster]:
     urls = dict(zip(("n1", "n2", "n3"), free_urls(3), strict=True))
     settings = SETTINGS.format(seeds=list(urls.values()))
     prefix = [sys.executable, str(Path(__file__).with_name("quick_checks.py"))]
-    with RealCluster(
+    with TrialCluster(
         folder, storage="segments:log", settings=settings, listen=urls, prefix=lambda _: prefix
     ) as cluster:
         cluster.start(founders=())
@@ -84,12 +85,12 @@ def flipped(folder: Path, parts: list[str], chance: random.Random) -> Iterator[t
 async def stop_and_verify(node: RealNode) -> None:
     """No earlier flip may be left in what the node still needs."""
     await node.stop()
-    context = AdapterContext(node.id, clock=SystemClock(), cluster="faults", data_dir=node.folder, read_only=True)
+    context = AdapterContext(node.id, clock=SystemClock(), data_dir=node.folder, read_only=True)
     log = SegmentLogStorage(node.folder / "log")
     assert (await verify_store(log, FileSnapshotStorage(node.folder / "snapshots"), context)).findings == []
 
 
-async def until_healthy(cluster: RealCluster, node: RealNode, checks: int) -> None:
+async def until_healthy(cluster: TrialCluster, node: RealNode, checks: int) -> None:
     """Wait until ``node`` has finished so many more checks, and is one of three healthy voters. Restart it if it ends,
     as a supervisor would."""
     deadline = time.monotonic() + 2 * SETTLE_S
@@ -112,7 +113,7 @@ async def until_healthy(cluster: RealCluster, node: RealNode, checks: int) -> No
         await asyncio.sleep(0.2)
 
 
-async def flip_one_bit(cluster: RealCluster, chance: random.Random, *, is_stopped: bool) -> None:
+async def flip_one_bit(cluster: TrialCluster, chance: random.Random, *, is_stopped: bool) -> None:
     node = cluster.nodes[await pick_leader_first(cluster, chance, cluster.nodes)]
     role = "leader" if await cluster.leader() == node.id else "follower"
     parts = ["segment", "segment", "snapshot"]
@@ -137,7 +138,7 @@ async def flip_one_bit(cluster: RealCluster, chance: random.Random, *, is_stoppe
     await cluster.progress(20)
 
 
-async def flips(cluster: RealCluster, chance: random.Random) -> None:
+async def flips(cluster: TrialCluster, chance: random.Random) -> None:
     for number in range(FLIPS):
         await flip_one_bit(cluster, chance, is_stopped=number % 3 == 2)
 
@@ -157,7 +158,7 @@ async def test_three_nodes_under_load_survive_50_flipped_bits_without_an_operato
 
 
 def raftkit(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "raftkit_cli", *words, "-c", "raftkit.toml", "--cluster", "faults"]
+    command = [sys.executable, "-m", "raftkit_cli", *words, "-c", "raftkit.toml"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=SETTLE_S, check=False)
 
 

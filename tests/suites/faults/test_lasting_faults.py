@@ -11,7 +11,7 @@ import fuse_disk
 import pytest
 from namespaces import HUB
 from nemeses import fuse_disks, slow_syncs
-from nodes import RealCluster, trial
+from trials import TrialCluster, trial
 from waiting import eventually, until
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
@@ -47,7 +47,7 @@ class Operator:
 
 def test_a_leader_with_a_wrong_mtu_gives_way_and_is_named(network, tmp_path):
     listen = {name: f"http://{network.address(name)}:7401" for name in network.names}
-    with RealCluster(tmp_path, listen=listen, prefix=network.inside) as cluster:
+    with TrialCluster(tmp_path, listen=listen, prefix=network.inside) as cluster:
         network.prepare_for_wrong_mtu()
         cluster.start()
         operator = Operator(network.inside(), cluster.addresses)
@@ -73,7 +73,7 @@ def test_followers_that_never_called_each_other_elect_while_the_name_server_is_s
 
     listen = {name: f"http://{network.address(name)}:7401" for name in network.names}
     peer = {name: f"http://{name}.test:7401" for name in network.names}
-    with RealCluster(tmp_path, listen=listen, peer=peer, prefix=inside) as cluster:
+    with TrialCluster(tmp_path, listen=listen, peer=peer, prefix=inside) as cluster:
         cluster.start()
         operator = Operator(inside(HUB), cluster.addresses)
         leader = operator.healthy_leader()
@@ -104,7 +104,7 @@ async def test_nodes_with_slow_syncs_elect_a_leader(tmp_path):
 
     with fuse_disks(tmp_path, 3) as disks:
         folders = {name: disk.mount / name for name, disk in disks.items()}
-        with RealCluster(tmp_path, folders=folders, settings="") as cluster:
+        with TrialCluster(tmp_path, folders=folders, settings="") as cluster:
             cluster.start()
             await trial(cluster, slow_failover, seed=71, keep=tmp_path)
 
@@ -119,6 +119,6 @@ async def test_a_leader_with_slow_syncs_gives_way(tmp_path):
             await cluster.progress(200)
             assert await cluster.leader() != leader.id
 
-    with RealCluster(tmp_path, settings="") as cluster:
+    with TrialCluster(tmp_path, settings="") as cluster:
         cluster.start()
         await trial(cluster, slow_leader, seed=82, keep=tmp_path)

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from namespaces import Namespaces
-from nodes import RealCluster
+from trials import TrialCluster
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 
@@ -25,9 +25,9 @@ DURATION_S = 14
 
 
 @pytest.fixture
-def cluster(network: Namespaces, tmp_path: Path) -> Iterator[RealCluster]:
+def cluster(network: Namespaces, tmp_path: Path) -> Iterator[TrialCluster]:
     listen = {name: f"http://{network.address(name)}:7401" for name in NODES}
-    with RealCluster(tmp_path, listen=listen, prefix=network.inside) as made:
+    with TrialCluster(tmp_path, listen=listen, prefix=network.inside) as made:
         made.start()
         yield made
 
@@ -81,7 +81,7 @@ def test_dropped_packets_cause_no_lost_write_and_no_stale_read(
     seed: int,
     seconds: int,
     network: Namespaces,
-    cluster: RealCluster,
+    cluster: TrialCluster,
     tmp_path: Path,
 ) -> None:
     chance = random.Random(seed)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from nemeses import kills, pauses, transfers
-from nodes import STORAGE, RealCluster, said, trial
+from trials import STORAGE, TrialCluster, said, trial
 from users import CLASS
 
 from raftkit_core.admin.client import Consistency
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
     [(3, STORAGE, CLASS, 11), (5, STORAGE, "kv", 12), (3, "sqlite:raft.db", "sqlite-kv", 13)],
 )
 async def test_killed_nodes_lose_nothing(count: int, storage: str, machine: str, seed: int, tmp_path: Path) -> None:
-    with RealCluster(tmp_path, count, storage=storage, machine=machine) as cluster:
+    with TrialCluster(tmp_path, count, storage=storage, machine=machine) as cluster:
         cluster.start()
         result = await trial(cluster, kills, seed=seed, keep=tmp_path)
     print(said(result))
@@ -32,7 +32,7 @@ async def test_paused_nodes_serve_no_stale_reads(
     machine: str, seed: int, consistency: Consistency, tmp_path: Path
 ) -> None:
     """This includes lease reads: a leader that was paused for longer than its lease must not rely on that lease."""
-    with RealCluster(tmp_path, machine=machine) as cluster:
+    with TrialCluster(tmp_path, machine=machine) as cluster:
         cluster.start()
         result = await trial(cluster, pauses, seed=seed, keep=tmp_path, consistency=consistency)
     print(said(result))
@@ -41,7 +41,7 @@ async def test_paused_nodes_serve_no_stale_reads(
 
 @pytest.mark.parametrize("machine", [CLASS, "kv"])
 async def test_kills_during_leadership_transfers_lose_nothing(machine: str, tmp_path: Path) -> None:
-    with RealCluster(tmp_path, machine=machine) as cluster:
+    with TrialCluster(tmp_path, machine=machine) as cluster:
         cluster.start()
         result = await trial(cluster, transfers, seed=23, keep=tmp_path)
     print(said(result))

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from fuse_disk import why_not
 from nemeses import PowerCuts, fuse_disks
-from nodes import STORAGE, RealCluster, others, said, trial
+from trials import STORAGE, TrialCluster, others, said, trial
 from users import CLASS
 
 from raftkit_core.errors import RaftError
@@ -57,7 +57,7 @@ def fill(disk: Path) -> Path:
 async def test_a_node_with_a_full_disk_stops_with_a_clear_error_and_can_restart(
     is_leader: bool, small_disk: Path, tmp_path: Path
 ) -> None:
-    async def nemesis(cluster: RealCluster, chance: random.Random) -> None:
+    async def nemesis(cluster: TrialCluster, chance: random.Random) -> None:
         node = cluster.nodes["n1"]
         await cluster.serving()
         async with cluster.client() as client:
@@ -76,7 +76,7 @@ async def test_a_node_with_a_full_disk_stops_with_a_clear_error_and_can_restart(
         await cluster.serving()  # the other nodes go on without it
         filler.unlink()
 
-    with RealCluster(tmp_path, folders={"n1": small_disk / "n1"}) as cluster:
+    with TrialCluster(tmp_path, folders={"n1": small_disk / "n1"}) as cluster:
         cluster.start()
         result = await trial(cluster, nemesis, seed=41 + is_leader, keep=tmp_path)
     print(said(result))
@@ -95,7 +95,7 @@ async def test_power_cuts_of_one_and_of_all_nodes_lose_nothing(
 ) -> None:
     with (
         fuse_disks(tmp_path, 3) as disks,
-        RealCluster(
+        TrialCluster(
             tmp_path, storage=storage, machine=machine, folders={n: d.mount / "data" for n, d in disks.items()}
         ) as cluster,
     ):
@@ -110,7 +110,7 @@ async def test_power_cuts_with_relaxed_durability_lose_writes_and_are_detected(t
     """Control for the test above: the disks do lose unsynced data, and a node or the checker reports it."""
     with (
         fuse_disks(tmp_path, 3) as disks,
-        RealCluster(
+        TrialCluster(
             tmp_path,
             storage="sqlite:raft.db?durability=relaxed",
             folders={name: disk.mount / "data" for name, disk in disks.items()},
@@ -126,7 +126,7 @@ async def test_power_cuts_with_relaxed_durability_lose_writes_and_are_detected(t
 async def test_the_loss_of_acknowledged_calls_of_a_class_is_detected(tmp_path: Path) -> None:
     """Control for the trials of the class: the only node goes back to an earlier copy of its folder, unaware."""
 
-    async def nemesis(cluster: RealCluster, chance: random.Random) -> None:
+    async def nemesis(cluster: TrialCluster, chance: random.Random) -> None:
         folder, copy = cluster.nodes["n1"].folder, tmp_path / "copy"
         cluster.kill("n1")
         shutil.copytree(folder, copy)
@@ -136,7 +136,7 @@ async def test_the_loss_of_acknowledged_calls_of_a_class_is_detected(tmp_path: P
         shutil.rmtree(folder)
         copy.rename(folder)
 
-    with RealCluster(tmp_path, 1, machine=CLASS) as cluster:
+    with TrialCluster(tmp_path, 1, machine=CLASS) as cluster:
         cluster.start()
         with pytest.raises(AssertionError, match="acknowledged calls are lost"):
             await trial(cluster, nemesis, seed=55, keep=tmp_path)
@@ -145,7 +145,7 @@ async def test_the_loss_of_acknowledged_calls_of_a_class_is_detected(tmp_path: P
 
 @needs_fuse
 async def test_a_failed_sync_stops_only_its_own_node(tmp_path: Path) -> None:
-    async def nemesis(cluster: RealCluster, chance: random.Random) -> None:
+    async def nemesis(cluster: TrialCluster, chance: random.Random) -> None:
         await cluster.serving()
         for turn in range(3):
             await asyncio.sleep(chance.uniform(0.3, 1.0))
@@ -165,7 +165,7 @@ async def test_a_failed_sync_stops_only_its_own_node(tmp_path: Path) -> None:
 
     with (
         fuse_disks(tmp_path, 3) as disks,
-        RealCluster(
+        TrialCluster(
             tmp_path, machine=CLASS, folders={name: disk.mount / "data" for name, disk in disks.items()}
         ) as cluster,
     ):

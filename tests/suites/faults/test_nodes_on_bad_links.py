@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from nemeses import LinkNemesis, garbles, on, one_way, partitions, proxied, repeats, slow
-from nodes import said, trial
 from tcp_proxy import Frames, Links, Proxy
+from trials import said, trial
 from users import CLASS
 
 from raftkit_core.testing.ports import free_ports

@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import shutil
-import signal
 import time
 from collections import Counter
 from contextlib import ExitStack
@@ -11,7 +10,7 @@ from contextlib import ExitStack
 import aiohttp
 import pytest
 from example_shop import PAGE, Shop
-from node_processes import cluster
+from real_cluster import real_cluster
 from test_behind_a_balancer import blocks, on_loopback
 from waiting import eventually
 
@@ -89,19 +88,19 @@ async def test_no_request_fails_and_no_command_runs_twice(tmp_path, monkeypatch,
         (package / name).write_text(before + new + after)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     async with (
-        cluster(tmp_path, '[state_machine]\nname = "import:boxoffice.office:Office"\n') as nodes,
-        Client(list(nodes.urls.values()), timeout=60) as client,
+        real_cluster(tmp_path, '[state_machine]\nname = "import:boxoffice.office:Office"\n') as cluster,
+        Client(list(cluster.urls.values()), timeout=60) as client,
         aiohttp.ClientSession(shop.here("http://127.0.0.1:8080")) as http,
     ):
 
         async def healthy_leader():
-            for name in nodes.urls:
-                await nodes.caught_up(client, name)
+            for name in cluster.urls:
+                await cluster.caught_up(client, name)
             return (await client.status()).leader
 
         await healthy_leader()
         with ExitStack() as stack:
-            start_servers(shop, list(nodes.urls.values()), stack)
+            start_servers(shop, list(cluster.urls.values()), stack)
             await eventually(
                 lambda: shop.serves(8000) and shop.serves(8001) and shop.ask("GET", "/bookings", 8080)[0] == 200
             )
@@ -115,14 +114,14 @@ async def test_no_request_fails_and_no_command_runs_twice(tmp_path, monkeypatch,
                     await visitors.served()
                     leader = await eventually(healthy_leader)
                     if turn >= kills:
-                        nodes.processes[leader].send_signal(signal.SIGSTOP)
+                        cluster.pause(leader)
                         await asyncio.sleep(FROZEN_SECONDS)
-                        nodes.processes[leader].send_signal(signal.SIGCONT)
+                        cluster.nodes[leader].resume()
                     else:
-                        await nodes.kill(leader)
+                        cluster.kill(leader)
                         await visitors.served()
                         visitors.is_busy.clear()  # or the data would grow, and make each restart slower
-                        await nodes.start(leader)
+                        cluster.start(leader)
                         await healthy_leader()
                 await visitors.served()
                 visitors.is_over = True

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from mailer import Mailer, NoSuchList
-from node_processes import cluster
+from real_cluster import real_cluster
 from recorded_spans import recorded_spans
 
 from raftkit_core import open_raft
@@ -24,11 +24,11 @@ async def test_requests_of_flask_and_fastapi_have_one_span_for_each_call_through
         pytest.importorskip, ("flask", "fastapi", "httpx2", "opentelemetry.instrumentation.flask")
     )
     async with (
-        cluster(tmp_path) as nodes,
-        Client(urls := list(nodes.urls.values()), timeout=20, retry_writes=True) as client,
+        real_cluster(tmp_path) as cluster,
+        Client(urls := list(cluster.urls.values()), timeout=20, retry_writes=True) as client,
     ):
-        for name in nodes.urls:
-            await nodes.caught_up(client, name)
+        for name in cluster.urls:
+            await cluster.caught_up(client, name)
         leader = (await client.status()).leader
         with recorded_spans() as spans, SyncClient(urls, timeout=20, retry_writes=True) as blocking:
             wsgi, asgi = flask.Flask("shop"), fastapi.FastAPI(telemetry={"tracer_provider": spans.provider})
@@ -47,12 +47,12 @@ async def test_requests_of_flask_and_fastapi_have_one_span_for_each_call_through
                     await asyncio.gather(asyncio.to_thread(wsgi.test_client().get, "/flask"), browser.get("/fastapi"))
 
             await visit()
-            await nodes.kill(leader)
+            cluster.kill(leader)
             await visit()
     expected = [(call, f"GET /{route}") for call in ("kv_get", "kv_put") for route in ("fastapi", "flask")]
     assert sorted(spans.names_and_parents()) == sorted(2 * expected)
     assert all(span.status.is_ok for span in spans.ours)
-    assert nodes.urls[leader] not in {f"http://127.0.0.1:{span.attributes['server.port']}" for span in spans.ours[4:]}
+    assert cluster.urls[leader] not in {f"http://127.0.0.1:{span.attributes['server.port']}" for span in spans.ours[4:]}
 
 
 PROGRAM = """

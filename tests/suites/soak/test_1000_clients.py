@@ -21,7 +21,7 @@ from typing import NamedTuple
 import aiohttp
 import pytest
 from many_clients import KEYS, VALUE
-from node_processes import Nodes, cluster
+from real_cluster import RealCluster, real_cluster
 
 from raftkit_core.kv.watch import RING_ENTRIES
 from raftkit_core.runtime.log_writer import TAIL_BYTES
@@ -45,11 +45,11 @@ class Size(NamedTuple):
 SHORT = Size(seconds=3, clients=20, processes=1, pause_seconds=0.3, fill=1000, history=10, settle_seconds=0)
 
 
-def memory(nodes: Nodes, field: str = "VmRSS") -> dict[str, float]:
+def memory(cluster: RealCluster, field: str = "VmRSS") -> dict[str, float]:
     """MiB of each node; ``VmHWM`` is the most that it ever had."""
     found = {}
-    for name, process in nodes.processes.items():
-        lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
+    for name, node in cluster.nodes.items():
+        lines = Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
         found[name] = next(int(line.split()[1]) / 1024 for line in lines if line.startswith(f"{field}:"))
     return found
 
@@ -67,7 +67,7 @@ async def fill(client: Client, count: int) -> None:
                 raise answer
 
 
-async def fill_history(client: Client, nodes: Nodes, count: int) -> None:
+async def fill_history(client: Client, cluster: RealCluster, count: int) -> None:
     """Fill what nodes keep for watches with single writes, as the clients do: each takes more than one of a batch. A
     read from every node follows each write, because followers would otherwise apply several writes together."""
 
@@ -78,20 +78,20 @@ async def fill_history(client: Client, nodes: Nodes, count: int) -> None:
     async with aiohttp.ClientSession(raise_for_status=True) as http:
         for number in range(count):
             await client.kv_put(f"key{number % KEYS:05d}", VALUE)
-            await asyncio.gather(*map(read, nodes.urls.values()))
+            await asyncio.gather(*map(read, cluster.urls.values()))
 
 
-async def terms(client: Client, nodes: Nodes) -> list[int]:
-    return [(await client.status_of(url)).term for url in nodes.urls.values()]
+async def terms(client: Client, cluster: RealCluster) -> list[int]:
+    return [(await client.status_of(url)).term for url in cluster.urls.values()]
 
 
-async def use(nodes: Nodes, size: Size) -> Counter[str]:
+async def use(cluster: RealCluster, size: Size) -> Counter[str]:
     """Run all clients. Returns the number of calls per outcome."""
     script = Path(__file__).with_name("many_clients.py")
     count = size.clients // size.processes
     programs = [
         await asyncio.create_subprocess_exec(
-            *(sys.executable, str(script), ",".join(nodes.urls.values()), str(number * count), str(count)),
+            *(sys.executable, str(script), ",".join(cluster.urls.values()), str(number * count), str(count)),
             *(str(size.seconds), str(size.pause_seconds)),
             stdout=asyncio.subprocess.PIPE,
         )
@@ -124,19 +124,19 @@ async def test_20_clients_get_their_answers(tmp_path: Path) -> None:
 
 async def run_clients(size: Size, folder: Path) -> tuple[int, float]:
     """Return the number of elections, and the largest factor by which the memory of a node has grown."""
-    async with cluster(folder) as nodes, Client(list(nodes.urls.values()), timeout=30) as client:
-        for name in nodes.urls:
-            await nodes.caught_up(client, name)
+    async with real_cluster(folder) as cluster, Client(list(cluster.urls.values()), timeout=30) as client:
+        for name in cluster.urls:
+            await cluster.caught_up(client, name)
         await fill(client, size.fill)
-        print(f"with the keys: {told(memory(nodes))}")
-        await fill_history(client, nodes, size.history)
+        print(f"with the keys: {told(memory(cluster))}")
+        await fill_history(client, cluster, size.history)
         await asyncio.sleep(size.settle_seconds)
-        before, terms_before = memory(nodes), await terms(client, nodes)
+        before, terms_before = memory(cluster), await terms(client, cluster)
         print(f"before: {told(before)}")
-        outcomes = await use(nodes, size)
-        peak = memory(nodes, "VmHWM")
+        outcomes = await use(cluster, size)
+        peak = memory(cluster, "VmHWM")
         await asyncio.sleep(size.settle_seconds)
-        after, terms_after = memory(nodes), await terms(client, nodes)
+        after, terms_after = memory(cluster), await terms(client, cluster)
     for outcome, count in sorted(outcomes.items()):
         print(f"{count:8d} {outcome}")
     elections = max(terms_after) - min(terms_before)
@@ -144,4 +144,4 @@ async def run_clients(size: Size, folder: Path) -> tuple[int, float]:
     assert elections or not [outcome for outcome in outcomes if "unknown" in outcome]
     assert outcomes["write: done"], "the clients must have written"
     assert sum(outcomes.values()) > size.clients * size.seconds / 60, "the clients must have got answers"
-    return elections, max(after[name] / before[name] for name in nodes.urls)
+    return elections, max(after[name] / before[name] for name in cluster.urls)

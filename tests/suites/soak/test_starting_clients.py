@@ -9,7 +9,7 @@ import time
 from collections import Counter
 
 import pytest
-from node_processes import cluster
+from real_cluster import real_cluster
 
 from raftkit_core.errors import RaftError
 from raftkit_http import Client
@@ -40,16 +40,16 @@ async def test_starting_clients_get_no_error(tmp_path, monkeypatch, pytestconfig
                     errors[error.code] += 1
                 await asyncio.sleep(2)
 
-    async with cluster(tmp_path, f'[state_machine]\nname = "import:{Tally.__module__}:Tally"\n') as nodes:
-        urls = list(nodes.urls.values())
+    async with real_cluster(tmp_path, f'[state_machine]\nname = "import:{Tally.__module__}:Tally"\n') as cluster:
+        urls = list(cluster.urls.values())
         async with Client(urls, timeout=60) as client:
-            for name in nodes.urls:
-                await nodes.caught_up(client, name)
+            for name in cluster.urls:
+                await cluster.caught_up(client, name)
             async with asyncio.TaskGroup() as tasks:
                 for first in range(CLIENTS):
                     tasks.create_task(use(urls, first))
                 await asyncio.sleep(0.75 * SECONDS_TO_START)
-                await nodes.kill((await client.status()).leader)
+                cluster.kill((await client.status()).leader)
             counts = await Tally(client).counts()
     print(f"{len(seconds)} writes, the longest in {max(seconds.values()):.1f} s; errors: {dict(errors)}")
     assert set(counts.values()) == {1}

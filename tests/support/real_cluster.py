@@ -1,7 +1,6 @@
-"""Real nodes as processes: started, killed, paused and restarted by a test, while recorded clients use them.
+"""A cluster of ``raftkit node run`` processes, which a test starts, kills, pauses and restarts.
 
-Every process started here is stopped by its pid, whatever happens. A trial ends with three checks: the recorded history
-is linearizable, all nodes reach the same state, and no acknowledged write is missing.
+Every process started here is stopped by its pid, whatever happens.
 """
 
 from __future__ import annotations
@@ -9,40 +8,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import random
 import signal
 import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
 from types import TracebackType
+from typing import Self
 
-from registers import Registers
-from users import CLASS, Books, ClassUser, KeyUser
-
-from raftkit_core.admin.client import Consistency
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
-from raftkit_core.testing.linearizability import History, Report, judge
-from raftkit_core.testing.linearizability.workload import Workload, header_of, record
+from raftkit_core.testing.cluster import outcome
 from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client
 from raftkit_http.client.base import HttpClusterClient
 
+STOP_S = 10.0
 SETTLE_S = 60.0
 """Seconds that a repaired cluster may take until it serves and all nodes agree. Generous, for busy machines."""
-
-STORAGE = os.environ.get("RAFTKIT_FAULTS_STORAGE", "segments:log")
-"""The log storage of the nodes, unless a test names one."""
-SETTINGS = """
-[raft]
-snapshot_policy = "logs:150"
-max_in_snapshot_log_to_keep = 30
-purge_batch_size = 1
-"""
-"""Thresholds small enough that snapshots are built, sent and installed while a test runs."""
 
 
 class NodeDied(AssertionError):
@@ -53,7 +38,15 @@ class RealNode:
     """One node: its folder, its addresses, and its process while it has one."""
 
     def __init__(
-        self, node_id: str, folder: Path, *, listen: str, peer: str, storage: str, machine: str, prefix: list[str]
+        self,
+        node_id: str,
+        folder: Path,
+        *,
+        listen: str,
+        peer: str,
+        storage: str | None,
+        machine: str | None,
+        prefix: list[str],
     ) -> None:
         self.id = node_id
         self.folder = folder
@@ -62,6 +55,7 @@ class RealNode:
         self.storage = storage
         self.machine = machine
         self.prefix = prefix
+        self.environment: dict[str, str] = {}
         self.python = sys.executable
         """The interpreter, and so the raftkit version, that the node runs from its next start on."""
         self.own_settings: Path | None = None
@@ -79,24 +73,23 @@ class RealNode:
         if self.peer != self.listen:
             options = "&".join([f"advertise={self.peer}", *([options] if options else [])])
         network = f"{self.listen}?{options}" if options else self.listen
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
-        if self.machine == CLASS:
-            environment["PYTHONPATH"] = str(Path(__file__).parent)
         with self.log.open("ab") as log:
             self._log_bytes = log.tell()
             self.process = subprocess.Popen(
                 [
                     *self.prefix,
                     *(self.python, "-m", "raftkit_cli", "node", "run", "-c", str(self.own_settings or settings)),
-                    *("--id", self.id, "--cluster", "faults", "--data-dir", str(self.folder)),
-                    *("--storage", self.storage, "--state-machine", self.machine),
+                    *("--id", self.id, "--data-dir", str(self.folder)),
+                    *(("--storage", self.storage) if self.storage else ()),
+                    *(("--state-machine", self.machine) if self.machine else ()),
                     *("--network", network),
                     *(("--initial-cluster", initial_cluster) if initial_cluster else ()),
                 ],
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
-                env=environment,
+                env=os.environ | self.environment,
+                cwd=settings.parent,
             )
         self.is_paused = False
 
@@ -152,9 +145,9 @@ class RealCluster:
         folder: Path,
         count: int = 3,
         *,
-        storage: str = STORAGE,
-        machine: str = "kv",
-        settings: str = SETTINGS,
+        storage: str | None = None,
+        machine: str | None = None,
+        settings: str = "",
         folders: dict[str, Path] | None = None,
         listen: dict[str, str] | None = None,
         peer: dict[str, str] | None = None,
@@ -163,6 +156,7 @@ class RealCluster:
         names = [f"n{number}" for number in range(1, count + 1)]
         if listen is None:
             listen = {name: f"http://127.0.0.1:{port}" for name, port in zip(names, free_ports(count), strict=True)}
+        self.folder = folder
         self.nodes = {
             name: RealNode(
                 name,
@@ -177,8 +171,6 @@ class RealCluster:
         }
         for node in self.nodes.values():
             node.log = folder / f"{node.id}.log"  # not on a disk that fails
-        self.has_class = machine == CLASS
-        self.books = Books()
         self._settings = folder / "raftkit.toml"
         self._settings.write_text(settings)
         self.counts: Counter[str] = Counter()
@@ -186,7 +178,7 @@ class RealCluster:
         self.may_die: set[str] = set()
         """Nodes that are allowed to end by themselves just now."""
 
-    def __enter__(self) -> RealCluster:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(
@@ -199,8 +191,12 @@ class RealCluster:
                 print(f"--- the last lines of {node.id} ---\n{node.tail()}")
 
     @property
+    def urls(self) -> dict[str, str]:
+        return {node.id: node.listen for node in self.nodes.values()}
+
+    @property
     def addresses(self) -> list[str]:
-        return [node.listen for node in self.nodes.values()]
+        return list(self.urls.values())
 
     def start(self, *node_ids: str, founders: Collection[str] | None = None) -> None:
         """Start these nodes, or all. ``founders`` begin the cluster (None: all nodes do); others wait to be added."""
@@ -208,6 +204,13 @@ class RealCluster:
         members = ",".join(f"{node_id}={self.nodes[node_id].peer}" for node_id in founders)
         for node_id in node_ids or self.nodes:
             self.nodes[node_id].start(members if node_id in founders else "", self._settings)
+
+    async def stop(self, node_id: str) -> float:
+        """Stop a node that serves, and return the seconds until it exited."""
+        assert self.nodes[node_id].has_begun()
+        began = time.monotonic()
+        await self.nodes[node_id].stop(STOP_S)
+        return time.monotonic() - began
 
     def kill(self, node_id: str, *, counted_as: str = "kill -9") -> None:
         self.nodes[node_id].kill()
@@ -224,7 +227,7 @@ class RealCluster:
                 await client.transfer_leader(to)
         self.counts["hand-over"] += 1
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Make all nodes run again."""
         for node in self.nodes.values():
             node.resume()
@@ -247,32 +250,12 @@ class RealCluster:
         first = number % len(self.addresses)
         return HttpClusterClient(self.addresses[first:] + self.addresses[:first], timeout=timeout)
 
-    @contextlib.asynccontextmanager
-    async def user(self, number: int = 0, *, in_session: bool = False) -> AsyncIterator[KeyUser | ClassUser]:
-        """An application's client, on the direct connection. Every third one stays with the node that it tries first,
-        so that followers forward writes and serve reads too."""
-        first = number % len(self.addresses)
-        addresses = self.addresses[first:] + self.addresses[:first]
-        async with contextlib.AsyncExitStack() as stack:
-            client = (
-                Client(addresses, timeout=2.0) if number % 3 < 2 else Client(addresses[:1], timeout=2.0, discover=False)
-            )
-            writer = await stack.enter_async_context(client)
-            if in_session:
-                writer = await stack.enter_async_context(client.open_session(ttl=SETTLE_S, timeout=SETTLE_S))
-            yield (ClassUser if self.has_class else KeyUser)(client, writer, self.books)
-
     async def until(self, condition: Callable[[], object], what: str) -> None:
         deadline = time.monotonic() + SETTLE_S
         while not condition():
             self.check_alive()
             assert time.monotonic() < deadline, f"not within {SETTLE_S} s: {what}"
             await asyncio.sleep(0.01)
-
-    async def progress(self, writes: int) -> None:
-        """Wait until the clients of a trial have got this many more acknowledgements."""
-        wanted = self.books.acknowledged + writes
-        await self.until(lambda: self.books.acknowledged >= wanted, f"{writes} more writes")
 
     async def started(self) -> None:
         """Wait until every node has opened its store and answers."""
@@ -300,20 +283,17 @@ class RealCluster:
         leading = [answer for answer in answers.values() if answer.role == "leader"]
         return max(leading, key=lambda answer: answer.term).id if leading else None
 
-    async def serving(self, limit_s: float = SETTLE_S) -> float:
-        """Wait until a write is answered; returns the seconds it took."""
-        began = time.monotonic()
-        async with self.user() as client:
+    async def caught_up(self, client: Client, name: str) -> None:
+        """Wait until ``name`` knows a running leader, and has applied all but at most 50 of its committed entries."""
+        async with asyncio.timeout(SETTLE_S):
             while True:
-                self.check_alive()
-                try:
-                    await client.kv_put("serving", b"yes")
-                except RaftError as error:
-                    if time.monotonic() - began > limit_s:
-                        raise AssertionError(f"no write is served within {limit_s} s: {error}") from error
-                    await asyncio.sleep(0.1)
-                else:
-                    return time.monotonic() - began
+                status = await outcome(client.status_of(self.urls[name]))
+                leader = None if isinstance(status, RaftError) else status.leader
+                if leader in self.nodes and self.nodes[leader].process:
+                    told = await outcome(client.status_of(self.urls[str(leader)]))
+                    if not isinstance(told, RaftError) and (status.applied or 0) >= (told.committed or 0) - 50:
+                        return
+                await asyncio.sleep(0.05)
 
     async def agreed(self, limit_s: float = SETTLE_S) -> NodeStatus:
         """Wait until all nodes hold one state at one index."""
@@ -332,103 +312,9 @@ class RealCluster:
             await asyncio.sleep(0.2)
 
 
-Nemesis = Callable[[RealCluster, random.Random], Awaitable[None]]
-
-
-class Trial:
-    """The result of a trial."""
-
-    def __init__(self, history: History, report: Report, applied: int, recovery_s: float) -> None:
-        self.history = history
-        self.report = report
-        self.applied = applied
-        self.recovery_s = recovery_s
-
-    @property
-    def acknowledged(self) -> int:
-        """Number of acknowledged writes."""
-        return sum(o.outcome == "ok" and o.kind != "get" for o in self.history.operations)
-
-
-async def trial(
-    cluster: RealCluster,
-    nemesis: Nemesis,
-    *,
-    seed: int,
-    keep: Path,
-    clients: int = 5,
-    keys: int = 4,
-    consistency: Consistency = "linearizable",
-    sessions: bool = False,
-) -> Trial:
-    """Run clients while ``nemesis`` injects faults. Then repair the cluster, and check history and final state.
-
-    A history that fails the check is saved in ``keep``. With ``sessions``, every second client writes in a session, and
-    so retries a write whose outcome is unknown.
-    """
-    chance = random.Random(seed)
-    workload = Workload(
-        prefix=f"t{seed}/",
-        seed=seed,
-        clients=clients,
-        keys=keys,
-        seconds=None,
-        think_s_max=0.02,
-        final_s=SETTLE_S,
-        consistency=consistency,
-    )
-    history = History(header=header_of(workload))
-    await cluster.serving()
-    stop = asyncio.Event()
-
-    def open_user(name: str) -> contextlib.AbstractAsyncContextManager[KeyUser | ClassUser]:
-        number = int(name[1:])
-        return cluster.user(number, in_session=sessions and number % 2 == 1)
-
-    recording = asyncio.create_task(record(workload, open_user, history=history, stop=stop))
-    try:
-        await cluster.progress(1)
-        await nemesis(cluster, chance)
-        cluster.check_alive()
-        cluster.mend()
-        began = time.monotonic()
-        await cluster.serving()
-        recovery_s = time.monotonic() - began
-        stop.set()
-        await asyncio.wait_for(recording, 2 * SETTLE_S)
-        status = await cluster.agreed()
-        if cluster.has_class:
-            async with Client(cluster.addresses, timeout=SETTLE_S) as client:
-                cluster.books.check(await Registers(client).all_tickets())
-        report = judge(history, search_all=True)
-    except BaseException:
-        history.save(keep / f"history-{seed}.jsonl")
-        raise
-    finally:
-        stop.set()
-        recording.cancel()
-        await asyncio.gather(recording, return_exceptions=True)
-    if not report.is_pass:
-        history.save(keep / f"history-{seed}.jsonl")
-    assert report.is_pass, f"{report}\n(kept in {keep / f'history-{seed}.jsonl'})"
-    unread = {o.key for o in history.operations} - {
-        o.key for o in history.operations if o.client == "final" and o.outcome == "ok"
-    }
-    assert not unread, f"never read at the end: {sorted(unread)}"
-    return Trial(history, report, status.applied or 0, recovery_s)
-
-
-def said(trial: Trial) -> str:
-    counts = ", ".join(f"{count} {name}" for name, count in sorted(trial.report.outcomes.items()))
-    return f"{trial.report.operations} operations ({counts}), {trial.acknowledged} changes acknowledged, 0 lost"
-
-
-def others(cluster: RealCluster, *node_ids: str | None) -> list[str]:
-    return [node_id for node_id in cluster.nodes if node_id not in node_ids]
-
-
-async def pick_leader_first(cluster: RealCluster, chance: random.Random, candidates: Iterable[str]) -> str:
-    """Pick a random node: the leader half of the time, if there is one."""
-    names = list(candidates)
-    leader = await cluster.leader() if chance.random() < 0.5 else None
-    return leader if leader in names else chance.choice(names)
+@contextlib.asynccontextmanager
+async def real_cluster(folder: Path, settings: str = "") -> AsyncIterator[RealCluster]:
+    """Start three nodes whose ``raftkit.toml`` is ``settings``. Their default storage is the segment log."""
+    with RealCluster(folder, storage=None if "[storage]" in settings else "segments:log", settings=settings) as cluster:
+        cluster.start()
+        yield cluster
