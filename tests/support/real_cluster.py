@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,7 +18,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
@@ -212,9 +214,13 @@ class RealCluster:
         await self.nodes[node_id].stop(STOP_S)
         return time.monotonic() - began
 
-    def kill(self, node_id: str, *, counted_as: str = "kill -9") -> None:
-        self.nodes[node_id].kill()
-        self.counts[counted_as] += 1
+    def kill(self, *node_ids: str, counted_as: str = "kill -9") -> None:
+        for node_id in node_ids:
+            self.nodes[node_id].kill()
+            self.counts[counted_as] += 1
+
+    def wipe(self, node_id: str) -> None:
+        shutil.rmtree(self.nodes[node_id].folder)
 
     def pause(self, node_id: str) -> None:
         self.nodes[node_id].pause()
@@ -244,6 +250,16 @@ class RealCluster:
                 raise NodeDied(f"{node.id} ended by itself with {node.exit_code}:\n{node.tail()}")
 
     # --- asking -----------------------------------------------------------------------------------------------------
+
+    def command(self, *words: str, code: int = 0) -> Any:
+        """Run ``raftkit`` in the cluster's folder, and return the ``data`` or the ``error`` of its JSON document."""
+        command = [sys.executable, "-m", "raftkit_cli", *words, "--json"]
+        done = subprocess.run(command, capture_output=True, text=True, cwd=self.folder, timeout=60, check=False)
+        assert done.returncode == code, (words, done.returncode, done.stdout, done.stderr)
+        return json.loads(done.stdout)["error" if code else "data"]
+
+    def at(self, node_id: str, *words: str, code: int = 0) -> Any:
+        return self.command("-e", self.urls[node_id], *words, code=code)
 
     def client(self, number: int = 0, *, timeout: float = 2.0) -> HttpClusterClient:
         """A client that tries the ``number``-th node first."""
