@@ -1,4 +1,4 @@
-"""A cluster in one process whose nodes keep their data in real folders, for the tests of damaged and deleted files."""
+"""A cluster in one process whose nodes keep their data in real folders, so that they can stop and start again."""
 
 import asyncio
 import re
@@ -9,6 +9,8 @@ from waiting import eventually
 
 from raftkit_core import AutopilotPolicy, Config, Node, open_raft
 from raftkit_core.admin.health import ClusterStatus
+from raftkit_core.errors import Stopped
+from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import Put
 
 FAST = {
@@ -17,6 +19,7 @@ FAST = {
     "election_timeout_min_ms": 300,
     "election_timeout_max_ms": 500,
 }
+HUB = "memory:folders"
 POLICY = AutopilotPolicy(3, ("n*",), stable_after_ms=200)
 
 
@@ -43,34 +46,64 @@ def value_of(number):
 
 
 class InFolders:
-    def __init__(self, root, count, storage, state_machine, settings):
+    """``settings`` are fields of ``Config``, and ``options`` go to ``open_raft``. Without ``urls``, nodes use ``HUB``.
+
+    ``async with`` stops the nodes at its end. A node that has failed fails the test, unless ``may_fail``.
+    """
+
+    def __init__(self, root, count, *, urls=(), settings=(), may_fail=False, **options):
         self.root = root
         self.ids = [f"n{number}" for number in range(1, count + 1)]
+        self.urls = dict(zip(self.ids, urls, strict=False))
         self.rafts = {}
-        self.options = {"storage": storage, "state_machine": state_machine}
-        self.settings = FAST | settings
+        self.options = {"storage": "segments:log"} | options
+        self.settings = dict(settings)
+        self.may_fail = may_fail
         self.written = 0
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *_):
+        await asyncio.gather(*map(self._shut_down, self.rafts.values()))
+
+    async def _shut_down(self, raft):
+        failure = raft.fatal
+        await raft.shutdown()
+        assert self.may_fail or isinstance(failure, Stopped | None), failure
 
     def folder(self, node_id):
         return self.root / node_id
 
     def address(self, node_id):
-        return f"memory:folders/{node_id}"
+        return self.urls.get(node_id, f"{HUB}/{node_id}")
 
     async def start(self, node_id, *, options=(), **settings):
         self.rafts[node_id] = await open_raft(
             node_id,
-            network="memory:folders",
+            network=self.urls.get(node_id, HUB),
             data_dir=self.folder(node_id),
             config=Config(**self.settings | settings),
-            join=[self.address(each) for each in self.ids],
             **self.options | dict(options),
         )
         return self.rafts[node_id]
 
+    async def start_all(self, **options):
+        for node_id in self.ids:
+            await self.start(node_id, **options)
+
+    async def initialize(self):
+        """Make all nodes voters, and return the leader."""
+        await self.rafts["n1"].initialize({node_id: Node(self.address(node_id)) for node_id in self.ids})
+        return await self.leader()
+
     async def stop(self, *node_ids):
         for node_id in node_ids:
-            await self.rafts.pop(node_id).shutdown()
+            await self._shut_down(self.rafts.pop(node_id))
+
+    @property
+    def followers(self):
+        return [node_id for node_id, raft in self.rafts.items() if not Inside(raft).engine.is_leader]
 
     async def leader(self):
         return await eventually(lambda: next((raft for raft in self.rafts.values() if raft.is_leader), None))
@@ -116,16 +149,14 @@ def damage_events(raft):
 
 @asynccontextmanager
 async def in_folders(root, count=3, *, storage="segments:log", state_machine="kv", policy=None, **settings):
-    cluster = InFolders(root, count, storage, state_machine, settings)
-    try:
-        for node_id in cluster.ids:
-            await cluster.start(node_id)
-        await cluster.rafts["n1"].initialize({node_id: Node(cluster.address(node_id)) for node_id in cluster.ids})
-        leader = await cluster.leader()
+    """Yields a cluster with short timeouts, for the tests of damaged and deleted files."""
+    adapters = {"storage": storage, "state_machine": state_machine}
+    async with InFolders(root, count, settings=FAST | settings, may_fail=True, **adapters) as cluster:
+        cluster.options["join"] = [cluster.address(each) for each in cluster.ids]
+        await cluster.start_all()
+        leader = await cluster.initialize()
         if policy is not None:
             await leader.set_autopilot(policy)
         # This late save replaces the manifest, and would undo a test's damage to it.
         await eventually(lambda: all(raft._identity.current.levels for raft in cluster.rafts.values()))
         yield cluster
-    finally:
-        await asyncio.gather(*(raft.shutdown() for raft in cluster.rafts.values()))

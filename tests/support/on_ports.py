@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 from in_folders import FAST, InFolders
 
-from raftkit_core import Node, open_raft
+from raftkit_core import open_raft
 from raftkit_core.testing.ports import free_urls
 
 
@@ -14,13 +14,12 @@ class OnPorts(InFolders):
     """``start_with`` is ``join``, ``initial_cluster`` or None. ``urls(node_id)`` gives the URLs of its adapters."""
 
     def __init__(self, root, count, start_with, urls):
-        super().__init__(root, count, None, None, {})
-        self.addresses = dict(zip(self.ids, free_urls(count), strict=True))
+        super().__init__(root, count, urls=free_urls(count), may_fail=True)
         for node_id in self.ids:
             self.file(node_id).write_text(self._settings(node_id, start_with, urls(node_id)))
 
     def _settings(self, node_id, start_with, urls):
-        members = ", ".join(f'{name} = "{url}"' for name, url in self.addresses.items())
+        members = ", ".join(f'{name} = "{url}"' for name, url in self.urls.items())
         sections = {
             "node": {"id": node_id, "data_dir": node_id},
             "storage": {"url": urls.get("storage", "segments:log")},
@@ -31,15 +30,12 @@ class OnPorts(InFolders):
         if "snapshots" in urls:
             sections["storage"]["snapshots"] = urls["snapshots"]
         if start_with == "join":
-            sections["node"]["join"] = list(self.addresses.values())
+            sections["node"]["join"] = list(self.urls.values())
         text = "".join(
             f"[{name}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in section.items())
             for name, section in sections.items()
         )
         return text + (f"[bootstrap]\ninitial_cluster = {{ {members} }}\n" if start_with == "initial_cluster" else "")
-
-    def address(self, node_id):
-        return self.addresses[node_id]
 
     def file(self, node_id):
         return self.root / f"{node_id}.toml"
@@ -52,18 +48,14 @@ class OnPorts(InFolders):
 @asynccontextmanager
 async def on_ports(root, count=3, *, start_with="initial_cluster", urls=lambda node_id: {}, policy=None, **options):
     """Yields a cluster that has 20 keys."""
-    cluster = OnPorts(root, count, start_with, urls)
-    try:
-        for node_id in cluster.ids:
-            await cluster.start(node_id, **options)
+    async with OnPorts(root, count, start_with, urls) as cluster:
+        await cluster.start_all(**options)
         if start_with != "initial_cluster":
-            await cluster.rafts["n1"].initialize({name: Node(url) for name, url in cluster.addresses.items()})
+            await cluster.initialize()
         if policy is not None:
             await (await cluster.leader()).set_autopilot(policy)
         await cluster.write(20)
         yield cluster
-    finally:
-        await asyncio.gather(*(raft.shutdown() for raft in cluster.rafts.values()))
 
 
 async def command(raftkit, *words, code=0, at=None):

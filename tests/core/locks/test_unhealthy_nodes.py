@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("kind", [Client, HttpClusterClient])
 async def test_watches_writes_and_reads_leave_a_removed_node(tmp_path, kind):
     async with cluster(tmp_path, 3, machine="kv") as nodes:
-        leader, removed = nodes.rafts[await nodes.leader()], nodes.followers[0]
+        leader, removed = await nodes.leader(), nodes.followers[0]
         async with kind([nodes.urls[removed]]) as client, aclosing((await client.list_and_watch())[1]) as changes:
             await leader.write(Put("before", b""))
             assert (await anext(changes)).key == "before"
@@ -72,7 +72,7 @@ async def test_a_watch_that_has_raised_continues_where_it_was(tmp_path):
 
 async def test_reads_and_watches_leave_a_node_whose_state_differs(tmp_path, monkeypatch):
     async with cluster(tmp_path, 3, machine="kv") as nodes:
-        leader, bad = nodes.rafts[await nodes.leader()], nodes.followers[0]
+        leader, bad = await nodes.leader(), nodes.followers[0]
         urls = [nodes.urls[bad], nodes.urls[leader.id]]
         await leader.write(Put("before", b""))
         async with Client(urls, discover=False) as client, aclosing(client.watch(from_revision=1)) as changes:
@@ -106,7 +106,7 @@ async def test_a_write_is_not_sent_to_a_node_that_froze_while_the_client_was_idl
 @pytest.mark.process
 async def test_a_watch_leaves_a_node_whose_disk_hangs(tmp_path, monkeypatch):
     async with cluster(tmp_path, 3, machine="kv") as nodes:
-        leader, bad = nodes.rafts[await nodes.leader()], nodes.followers[0]
+        leader, bad = await nodes.leader(), nodes.followers[0]
         await leader.write(Put("before", b""))
         async with Client([nodes.urls[bad]]) as client, aclosing(client.watch(from_revision=1)) as changes:
             assert (await anext(changes)).key == "before"

@@ -167,7 +167,7 @@ async def test_a_lock_is_taken_soon_although_the_response_with_its_grant_vanishe
 
     async with (
         cluster(tmp_path, machine="kv") as nodes,
-        api_node(nodes.rafts[await nodes.leader()]) as node,
+        api_node(await nodes.leader()) as node,
         proxy(node.url, 502) as between,
         Client([between.url], discover=False) as client,
     ):

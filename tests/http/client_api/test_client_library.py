@@ -37,9 +37,9 @@ async def test_concurrent_writes_share_one_connection_and_few_frames(tmp_path: P
 async def test_a_client_that_knows_one_follower_finds_the_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as nodes, Client([nodes.urls[nodes.followers[0]]]) as client:
         async with asyncio.timeout(20):
-            while client._endpoints.order()[0] != nodes.urls[await nodes.leader()]:
+            while client._endpoints.order()[0] != nodes.urls[(await nodes.leader()).id]:
                 await client.write(encode(Add(1)))
-        assert await client.write(encode(Add(0))) == nodes.rafts[await nodes.leader()].machine.value
+        assert await client.write(encode(Add(0))) == (await nodes.leader()).machine.value
 
 
 async def test_a_client_looks_up_the_leader_once_in_each_term(tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ async def test_a_client_looks_up_the_leader_once_in_each_term(tmp_path: Path) ->
                 await client.write(encode(Add(1)))
 
     async with cluster(tmp_path, 3) as nodes, Client([nodes.urls[nodes.followers[0]]]) as client:
-        await write_until_it_follows(await nodes.leader())
+        await write_until_it_follows((await nodes.leader()).id)
         data = client._data()
         data._sought_at = long_ago = float("-inf")
         await client.write_many([encode(Add(1))] * 50)

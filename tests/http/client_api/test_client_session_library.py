@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from library_nodes import cluster, encode, proxy
+from library_nodes import cluster, counted, encode, proxy
 
 from raftkit_core.errors import (
     BadCommand,
@@ -108,7 +108,7 @@ async def test_a_session_outlives_every_leader_of_its_cluster(tmp_path: Path) ->
 
         writing = [asyncio.ensure_future(writer()) for _ in range(10)]
         for _ in range(3):
-            leader = await nodes.leader()
+            leader = (await nodes.leader()).id
             await nodes.stop(leader)
             await nodes.start(leader)
         done.set()
@@ -183,7 +183,7 @@ async def test_closing_a_client_gives_sent_writes_an_unknown_outcome(tmp_path: P
         writing = [asyncio.ensure_future(outcome(session.write(encode(Add(1))))) for _ in range(3)]
         writing += [asyncio.ensure_future(outcome(client.write(encode(Add(1))))) for _ in range(3)]
         async with asyncio.timeout(10):
-            await nodes.total(7)
+            await counted(nodes, 7)
             closing = asyncio.ensure_future(client.__aexit__())
             told = await asyncio.gather(*writing)
             await closing

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from library_nodes import cluster, encode, proxy
+from library_nodes import cluster, counted, encode, proxy
 
 from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError, Unreachable
 from raftkit_core.testing.counting import Add
@@ -113,7 +113,7 @@ async def test_a_sync_client_that_is_closed_by_another_thread_leaves_nobody_wait
             program,
             before.url,
             lambda: setattr(before, "hold", before.connections),
-            lambda: asyncio.run_coroutine_threadsafe(nodes.total(4), loop).result(60),
+            lambda: asyncio.run_coroutine_threadsafe(counted(nodes, 4), loop).result(60),
         )
         assert told == [OutcomeUnknown, OutcomeUnknown, False]
 

@@ -80,5 +80,5 @@ async def test_a_bug_is_a_server_error_on_every_way(tmp_path, kind):
                 for _ in ("first", "retry"):
                     async with http.post(f"{url}/v1/commands/change", json={"how": "lookup"}, headers=headers) as got:
                         assert (got.status, (await got.json())["error"]["is_unexpected"]) == (409, True)
-                stored = b"".join(Inside(nodes.rafts[await nodes.leader()]).sessions.records().values())
+                stored = b"".join(Inside(await nodes.leader()).sessions.records().values())
                 assert (b"KeyError" in stored, b"is_unexpected" in stored) == (True, False), "as older nodes store it"

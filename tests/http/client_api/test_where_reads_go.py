@@ -48,7 +48,7 @@ def targets(monkeypatch):
 @pytest.mark.parametrize("machine", ["kv", Books])
 async def test_a_reader_stays_at_its_follower(tmp_path, targets, machine, consistency):
     async with cluster(tmp_path, 3, machine, storage="memory:") as nodes:
-        leader, home = await nodes.leader(), nodes.followers[0]
+        leader, home = (await nodes.leader()).id, nodes.followers[0]
         await nodes.rafts[home].read(lambda machine: None)  # now it knows its cluster
         async with Client([nodes.urls[home], nodes.urls[leader]]) as client:
             get = partial(client.kv_get, "k", consistency=consistency)
@@ -58,7 +58,7 @@ async def test_a_reader_stays_at_its_follower(tmp_path, targets, machine, consis
 
 async def test_only_a_valid_lease_spares_a_read_the_queue(tmp_path, monkeypatch):
     async with cluster(tmp_path, 3, "kv", storage="memory:") as nodes:
-        raft, queued, put = nodes.rafts[await nodes.leader()], [], Inbox.put
+        raft, queued, put = await nodes.leader(), [], Inbox.put
         async with Client([nodes.urls[raft.id]]) as client:
             await client.kv_put("k", b"v")
             monkeypatch.setattr(Inbox, "put", lambda it, each: queued.append(type(each).__name__) or put(it, each))
@@ -71,7 +71,7 @@ async def test_only_a_valid_lease_spares_a_read_the_queue(tmp_path, monkeypatch)
 
 async def test_a_limited_number_of_reads_pass_writes_that_then_share_an_append(tmp_path):
     async with cluster(tmp_path, 1, "kv", storage="memory:") as nodes:
-        raft, calls = nodes.rafts[await nodes.leader()], []
+        raft, calls = await nodes.leader(), []
         await raft.kv_put("k", b"acknowledged")
         raft._core.cork()
         for _ in range(PASSING_READS_MAX + 2):

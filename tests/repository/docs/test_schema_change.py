@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from in_folders import InFolders, in_folders
+from in_folders import FAST, InFolders, in_folders
 from waiting import eventually
 
 from raftkit_cli.plugins.scaffold import check_name, render
@@ -167,7 +167,7 @@ async def test_a_column_is_added_node_by_node_under_load(release, tmp_path):
     await offline(cluster, node_id, "storage", "backup", tmp_path / "store.backup")
 
     for file, wanted in ("before.snapshot", before), ("after.snapshot", after), ("store.backup", after):
-        cluster = InFolders(tmp_path / f"from {file}", 3, "segments:log", new.make, {})
+        cluster = InFolders(tmp_path / f"from {file}", 3, settings=FAST, state_machine=new.make)
         kind = (
             ["storage", "restore"] if file == "store.backup" else ["snapshot", "restore", "--network", "memory:folders"]
         )

@@ -44,8 +44,8 @@ class Site(ExitStack):
         write_private(folder / "ops.token", self.admin)
         self.environment = os.environ | {
             "TOKEN": new_token(folder / "tokens", "app", "write"),
-            "NODES": ",".join(self.layout.addresses.values()),
-            "RAFTKIT_ENDPOINTS": ",".join(self.layout.addresses.values()),
+            "NODES": ",".join(self.layout.urls.values()),
+            "RAFTKIT_ENDPOINTS": ",".join(self.layout.urls.values()),
             "RAFTKIT_TOKEN_FILE": "ops.token",
         }
         shutil.copy(catalogue.__file__, folder)

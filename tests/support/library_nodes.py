@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from in_folders import InFolders
 
-from raftkit_core import Node, Raft, open_raft
 from raftkit_core.testing.counting import Counter
-from raftkit_core.testing.inside import Inside
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client
 
@@ -21,59 +20,17 @@ COUNTER = f"import:{Counter.__module__}:Counter"
 encode = msgspec.msgpack.encode
 
 
-class Nodes:
-    """Nodes of one cluster by id, each with a folder, so that they can be stopped and started again."""
-
-    def __init__(self, folder: Path, count: int, machine: str, storage: str = "segments:log") -> None:
-        self.urls = dict(zip((f"n{number}" for number in range(1, count + 1)), free_urls(count), strict=True))
-        self.rafts: dict[str, Raft] = {}
-        self._folder = folder
-        self._machine = machine
-        self._storage = storage
-        self._stacks: dict[str, AsyncExitStack] = {}
-
-    async def start(self, name: str) -> None:
-        stack = self._stacks[name] = AsyncExitStack()
-        self.rafts[name] = await stack.enter_async_context(
-            open_raft(
-                name,
-                storage=self._storage,
-                network=self.urls[name],
-                state_machine=self._machine,
-                data_dir=self._folder / name,
-            )
-        )
-
-    async def stop(self, name: str) -> None:
-        del self.rafts[name]
-        await self._stacks.pop(name).aclose()
-
-    async def leader(self) -> str:
-        raft = next(iter(self.rafts.values()))
-        metrics = await raft.wait(10).metrics(lambda m: m.current_leader in self.rafts, "a leader")
-        return str(metrics.current_leader)
-
-    async def total(self, value: int) -> None:
-        raft = self.rafts["n1"]
-        await raft.wait(10).metrics(lambda _: raft.machine.value >= value, f"a total of {value}")
-
-    @property
-    def followers(self) -> list[str]:
-        return [name for name, raft in self.rafts.items() if not Inside(raft).engine.is_leader]
-
-
 @asynccontextmanager
-async def cluster(folder: Path, count: int = 1, machine: str = COUNTER, **options: Any) -> AsyncIterator[Nodes]:
-    nodes = Nodes(folder, count, machine, **options)
-    try:
-        for name in nodes.urls:
-            await nodes.start(name)
-        await nodes.rafts["n1"].initialize({name: Node(url) for name, url in nodes.urls.items()})
-        await nodes.leader()
+async def cluster(folder: Path, count: int = 1, machine: str = COUNTER, **options: Any) -> AsyncIterator[InFolders]:
+    async with InFolders(folder, count, urls=free_urls(count), state_machine=machine, **options) as nodes:
+        await nodes.start_all()
+        await nodes.initialize()
         yield nodes
-    finally:
-        for name in list(nodes.rafts):
-            await nodes.stop(name)
+
+
+async def counted(nodes: InFolders, value: int) -> None:
+    raft = nodes.rafts["n1"]
+    await raft.wait(10).metrics(lambda _: raft.machine.value >= value, f"a total of {value}")
 
 
 class Proxy:
