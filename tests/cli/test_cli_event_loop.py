@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import signal
 import subprocess
 import sys
@@ -86,7 +85,6 @@ def test_a_broken_uvloop_is_an_error_only_if_it_was_requested(monkeypatch: pytes
 
 @contextlib.contextmanager
 def node(folder: Path, *words: str, network: str) -> Iterator[subprocess.Popen[str]]:
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("RAFTKIT_")}
     command = [sys.executable, "-m", "raftkit_cli", "node", "run", "--id", "n1", "--network", network, *words]
     with subprocess.Popen(
         [*command, "--initial-cluster", f"n1={network}"],
@@ -94,7 +92,6 @@ def node(folder: Path, *words: str, network: str) -> Iterator[subprocess.Popen[s
         stderr=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         text=True,
-        env=environment,
         cwd=folder,
     ) as process:
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -32,14 +31,13 @@ def test_a_minute_of_an_idle_cluster_syncs_and_writes_nothing(tmp_path: Path) ->
         cluster="idle", count=3, ports=free_ports(3), storage="segments:log", network="http", state_machine="kv"
     )
     folder = ClusterFolder(tmp_path / "cluster", plan)
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("RAFTKIT_")}
     tracers: list[tuple[subprocess.Popen[bytes], Path]] = []
     try:
         for node in plan.nodes:
             folder.start(node, tied=True)
         command = [sys.executable, "-m", "raftkit_cli", "-e", plan.url(plan.nodes[0]), "kv", "put", "k", "v"]
         deadline = time.monotonic() + 40
-        while subprocess.run(command, env=environment, capture_output=True, check=False).returncode != 0:
+        while subprocess.run(command, capture_output=True, check=False).returncode != 0:
             assert time.monotonic() < deadline, folder.log_tail(plan.nodes[0], 20)
             time.sleep(0.3)
         time.sleep(3)

@@ -32,8 +32,12 @@ class Shell:
         self.folder = folder
         self.dir = folder / "cluster"
         folder.mkdir(exist_ok=True)
-        self.environment = {key: value for key, value in os.environ.items() if not key.startswith("RAFTKIT_")}
-        self.environment |= {"RAFTKIT_CONFIG_DIR": str(folder / "config"), "NO_COLOR": "1", "TMPDIR": str(folder)}
+        self.environment = os.environ | {
+            "RAFTKIT_CONFIG_DIR": str(folder / "config"),
+            "NO_COLOR": "1",
+            "TMPDIR": str(folder),
+        }
+        self.environment.pop("RAFTKIT_LOCAL_DIR", None)  # the default is below TMPDIR
 
     def __call__(
         self, *arguments: str, stdin: bytes | None = None, timeout: float = 60

@@ -80,8 +80,7 @@ class Machines:
             (home.parents[2] / stand_ins.UNITS).mkdir(parents=True)
         self.web_port, *ports = free_ports(1 + len(self.homes))
         self._ports = dict(zip(self.homes, ports, strict=True))
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
-        self.environment |= {
+        self.environment = os.environ | {
             "MACHINES": str(root),
             "RAFTKIT_CONFIG_DIR": str(root / "config"),
             "PATH": f"{root / 'bin'}:{PROGRAM.parent}:{os.environ['PATH']}",

@@ -82,8 +82,10 @@ SESSIONS = {page.relative_to(ROOT).as_posix(): session(page) for page in PAGES i
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("page", SESSIONS)
 def test_the_session_runs(page: str, tmp_path: Path) -> None:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
-    environment |= {"RAFTKIT_CONFIG_DIR": str(tmp_path / "config"), "RAFTKIT_LOCAL_DIR": str(tmp_path / "cluster")}
+    environment = os.environ | {
+        "RAFTKIT_CONFIG_DIR": str(tmp_path / "config"),
+        "RAFTKIT_LOCAL_DIR": str(tmp_path / "cluster"),
+    }
 
     def raftkit(*arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(

@@ -35,8 +35,7 @@ class Reader:
         self.ports = ports | {7401 + n: self.base + n for n in range(3)}
         self.text = re.sub(r"(?<=:)74\d\d\b", lambda port: str(self.ports[int(port[0])]), PAGE.read_text())
         self.background = []
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
-        self.environment |= {"RAFTKIT_CONFIG_DIR": str(folder / "config"), "PYTHONPATH": "."}
+        self.environment = os.environ | {"RAFTKIT_CONFIG_DIR": str(folder / "config"), "PYTHONPATH": "."}
         self.environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         programs = [body for _, language, body in FENCE.findall(self.text) if language in ("python", "py")]
         for name, body in zip(("rooms.py", "visit.py", "test_rooms.py"), programs, strict=True):

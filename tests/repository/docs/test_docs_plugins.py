@@ -55,7 +55,7 @@ class Package:
         path.write_text(text)
 
     def pytest(self, *arguments: str, fails: bool = False) -> str:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKIT_", "PYTEST"))}
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST")}
         environment["PYTHONPATH"] = str(self.folder / "src")
         done = subprocess.run(
             [sys.executable, "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", *arguments],

@@ -19,11 +19,10 @@ ISOLATED = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "-
 def test_a_cluster_scales_heals_and_is_replaced_without_losing_a_write(tmp_path: Path) -> None:
     if shutil.which("unshare") is None or subprocess.run([*ISOLATED, "true"], capture_output=True).returncode:
         pytest.skip("needs Linux, root and the command unshare")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
     done = subprocess.run(
         [*ISOLATED, sys.executable, Path(__file__).with_name("unattended.py")],
         cwd=tmp_path,
-        env=environment | {"RAFTKIT_CONFIG_DIR": str(tmp_path / "config")},
+        env=os.environ | {"RAFTKIT_CONFIG_DIR": str(tmp_path / "config")},
         timeout=880,
     )
     assert done.returncode == 0, "\n".join(log.read_text() for log in sorted(tmp_path.glob("*.log")))
