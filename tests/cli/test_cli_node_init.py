@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from machines import write_own_wheels
 
 from raftkit_cli.invocation.contexts import all_contexts
 from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S
 from raftkit_core.admin.tokens import read_tokens
 from raftkit_core.config_file import load_node_file
 from raftkit_core.types.autopilot import LEAVE_SECONDS
+from repository.docs.machines import write_own_wheels
 
 
 @pytest.mark.slow

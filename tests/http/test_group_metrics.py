@@ -4,10 +4,10 @@ import pytest
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from prometheus_client.core import GaugeHistogramMetricFamily, GaugeMetricFamily
 from prometheus_client.parser import text_string_to_metric_families
-from served_metrics import full_metrics
 
 from raftkit_http.api.group_metrics import expose_groups
 from raftkit_http.api.plugin_metrics import WithPlugins, page_of
+from repository.docs.served_metrics import full_metrics
 
 OF_THE_PROCESS = ("process_", "raftkit_certificate_", "raftkit_token_")
 

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from redis_servers import break_next_exchange
 
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.conformance.log_storage import LogStorageConformance
+from redis_storage.redis_servers import break_next_exchange
 
 pytestmark = pytest.mark.slow
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 import redis
-from redis_servers import ConfiguredServer
 
 from raftkit_core.errors import StorageError
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.types.vote import LeaderId, Vote
+from redis_storage.redis_servers import ConfiguredServer
 
 pytestmark = pytest.mark.slow
 

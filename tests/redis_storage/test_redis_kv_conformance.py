@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from redis_servers import break_next_exchange
 
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.plugins.url import AdapterUrl
@@ -15,6 +14,7 @@ from raftkit_core.testing.conformance.machine_case import Opener
 from raftkit_core.testing.conformance.state_machine import StateMachineConformance
 from raftkit_redis.plugin import make_kv_machine
 from raftkit_sqlite import SqliteKvStateMachine
+from redis_storage.redis_servers import break_next_exchange
 
 pytestmark = pytest.mark.slow
 

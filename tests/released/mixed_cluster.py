@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 
 import pytest
 from old_version import releases_since
-from trials import TrialCluster, others, pick_leader_first
 from waiting import eventually
 from writers import Writers
 
 from raftkit_core.errors import Compacted
 from raftkit_core.types.kv import Put, WriteResult
 from raftkit_http import Client
+from suites.faults.trials import TrialCluster, others, pick_leader_first
 
 TODAY = sys.executable
 SQLITE, SEGMENTS = "sqlite:raft.db", "segments:log"

@@ -9,8 +9,8 @@ from pathlib import Path
 from random import Random
 
 from raftkit_core.replicated.timers import Fire
-from random_models import Release, Surroundings, random_design, shown
 
+from core.replicated.random_models import Release, Surroundings, random_design, shown
 from raftkit_core.errors import BadCommand, CommandRejected, ConfigError
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.schema import encode_call

@@ -6,8 +6,7 @@ import logging
 import re
 from random import Random
 
-from random_programs import random_class, shown
-
+from core.replicated.random_programs import random_class, shown
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.machine import machine_type
 

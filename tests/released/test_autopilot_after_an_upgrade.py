@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 from mixed_cluster import SETTINGS, SQLITE, TODAY, lead, session_writers
-from trials import TrialCluster
 from waiting import eventually
 
 from raftkit_core import AutopilotPolicy
 from raftkit_core.errors import LevelTooLow
 from raftkit_http import Client
+from suites.faults.trials import TrialCluster
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.released]
 

@@ -1,11 +1,8 @@
 """Real nodes of this release and an earlier one elect each other."""
 
-import fuse_disk
 import pytest
 from mixed_cluster import SEGMENTS, TODAY, Release, lead, started
-from nemeses import fuse_disks
 from old_version import releases_since
-from trials import TrialCluster, trial
 from waiting import eventually
 
 from raftkit_core.clock import SystemClock
@@ -16,6 +13,9 @@ from raftkit_core.types.entry import BLANK, MEMBERSHIP, Entry, encode_membership
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node
 from raftkit_core.types.vote import LeaderId, Vote
+from suites.faults import fuse_disk
+from suites.faults.nemeses import fuse_disks
+from suites.faults.trials import TrialCluster, trial
 
 pytestmark = [
     pytest.mark.released,

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 from kv_store_steps import in_memory
 from mixed_cluster import TODAY, Release, lead, start, started
-from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 from waiting import eventually
 
 from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.keys import KeyRange, KeyRecord
 from raftkit_http import Client
+from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.released]
 

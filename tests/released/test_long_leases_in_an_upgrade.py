@@ -5,10 +5,10 @@ import time
 
 import pytest
 from mixed_cluster import SEGMENTS, TODAY, Release, lead, replace, session_writers, started
-from trials import others
 
 from raftkit_core.types.keys import KeyRange, Range
 from raftkit_http import Client
+from suites.faults.trials import others
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.released, pytest.mark.thorough]
 

@@ -26,11 +26,11 @@ from mixed_cluster import (
     upgrade_under_kills,
 )
 from seeding import seeds
-from trials import TrialCluster, said, trial
 
 from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.membership import Node
 from raftkit_http import Client
+from suites.faults.trials import TrialCluster, said, trial
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 

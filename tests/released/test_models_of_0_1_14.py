@@ -17,12 +17,12 @@ HERE = Path(__file__).parent
 
 @pytest.mark.virtual_time
 async def test_random_logs_replay_alike_and_their_snapshots_reach_level_5(python_0_1_14, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(HERE.parent / "core/replicated")
-    from random_models import Release, Surroundings, random_design
     from replay_models import at_level_4, shown_state
 
+    from core.replicated.random_models import Release, Surroundings, random_design
+
     def replayed(python):
-        environment = {"PYTHONPATH": str(HERE.parent / "core/replicated"), "PYTHONHASHSEED": "1"}
+        environment = {"PYTHONPATH": str(HERE.parent), "PYTHONHASHSEED": "1"}
         printed = clean_commands.run(python, "replay_models.py", tmp_path, cwd=HERE, seconds=120, **environment)
         return json.loads(printed)
 

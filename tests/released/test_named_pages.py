@@ -5,7 +5,8 @@ import subprocess
 
 import pytest
 from old_version import RELEASES, ROOT, releases_since, why_not
-from test_docs_links import DOCS, LINK, POINTERS, QUOTED_HEADING, anchors, missing_headings
+
+from repository.docs.test_docs_links import DOCS, LINK, POINTERS, QUOTED_HEADING, anchors, missing_headings
 
 pytestmark = pytest.mark.released
 

@@ -10,7 +10,8 @@ from pathlib import Path
 import clean_commands
 import pytest
 from old_version import PACKAGES, ROOT, STEP_S
-from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+
+from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 pytestmark = [pytest.mark.installs, pytest.mark.timeout(300)]
 

@@ -13,10 +13,10 @@ import clean_commands
 import pytest
 from archives import extract
 from old_version import releases_since
-from page_programs import run_as_described
 from write_programs import export_docs, write_programs
 
 from raftkit_core.testing.ports import free_ports
+from repository.docs.page_programs import run_as_described
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 

@@ -25,12 +25,11 @@ HERE = Path(__file__).parent
 
 
 @pytest.mark.virtual_time
-async def test_random_logs_replay_as_in_0_1_13_and_all_its_snapshots_open(python_0_1_13, monkeypatch, caplog):
-    monkeypatch.syspath_prepend(HERE.parent / "core/replicated")
-    from random_programs import random_class
+async def test_random_logs_replay_as_in_0_1_13_and_all_its_snapshots_open(python_0_1_13, caplog):
+    from core.replicated.random_programs import random_class
 
     def replayed(python):
-        environment = {"PYTHONPATH": str(HERE.parent / "core/replicated"), "PYTHONHASHSEED": "1"}
+        environment = {"PYTHONPATH": str(HERE.parent), "PYTHONHASHSEED": "1"}
         return json.loads(clean_commands.run(python, "replay_programs.py", cwd=HERE, seconds=120, **environment))
 
     opened = 0

@@ -25,7 +25,6 @@ from inventory import AddTimes, Reserve
 from lending import Lending, NoCopyLeft
 from mail_order import HOUR
 from raftkit_core.network.tokens import read_tokens
-from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 from write_stores import CONFIG, STORES, opened, settings, store_options
 from write_stores_with_locks import HALVES, ON_SQLITE, content
 
@@ -38,6 +37,7 @@ from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.operations import CloseSession
 from raftkit_core.types.session import SessionRef, SessionSerial
+from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 pytestmark = pytest.mark.slow
 

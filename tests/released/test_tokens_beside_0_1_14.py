@@ -9,12 +9,12 @@ from pathlib import Path
 import aiohttp
 import pytest
 from mixed_cluster import SETTINGS, SQLITE, TODAY, Release, start
-from trials import TrialCluster
 from waiting import eventually
 
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, LevelTooLow
 from raftkit_http import Client
+from suites.faults.trials import TrialCluster
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.released]
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from mixed_cluster import TODAY, Release, replace, session_writers, storage_of
 from old_version import releases_since
-from trials import TrialCluster, said, trial
 from waiting import eventually
 
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
+from suites.faults.trials import TrialCluster, said, trial
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.released, pytest.mark.soak]
 

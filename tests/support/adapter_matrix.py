@@ -7,7 +7,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+
+from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 FILE_URLS = {"segments": "segments:log", "sqlite": "sqlite:raft.db", "scaffold": "fresh:raft.log"}
 SERVERS = sorted(BINARIES) or ["redis"]

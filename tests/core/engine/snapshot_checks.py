@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from following import LEADER, ME
-
+from core.engine.following import LEADER, ME
 from raftkit_core.engine.engine import Engine
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.snapshot import SnapshotMeta

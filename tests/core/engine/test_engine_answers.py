@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from leading import BLANK, ZERO, ack, answer, lagging, leading, targets, write
 
+from core.engine.leading import BLANK, ZERO, ack, answer, lagging, leading, targets, write
 from raftkit_core.engine.commands import QuitLeader, SaveVote
 from raftkit_core.engine.progress import ProgressState
 from raftkit_core.testing.builders import elect, engine_with, flush, log_id, membership, store_of, vote

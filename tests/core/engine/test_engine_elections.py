@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from election_checks import LAST, MINE, THREE, ZERO, ask, candidate, refused, voter
 
+from core.engine.election_checks import LAST, MINE, THREE, ZERO, ask, candidate, refused, voter
 from raftkit_core.engine.commands import AppendInputEntries, QuitLeader, Respond, SaveVote, SendPreVote, SendVote
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.errors import NotAllowed, NotInMembers

@@ -1,8 +1,8 @@
 """Who may campaign: no node whose last vote is not flushed, and a learner only if a candidate needs it."""
 
 import pytest
-from election_checks import LAST, MINE, ZERO, ask, voter
 
+from core.engine.election_checks import LAST, MINE, ZERO, ask, voter
 from raftkit_core.engine.commands import SaveVote, SendPreVote
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.testing.builders import flush, grant, log_id, membership, stored, vote

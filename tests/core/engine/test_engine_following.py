@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from following import LEADER, ME, THREE, ZERO, following
 
+from core.engine.following import LEADER, ME, THREE, ZERO, following
 from raftkit_core.engine.commands import (
     AppendInputEntries,
     Commit,

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from following import LEADER, ME, THREE, following
-from snapshot_checks import DONE, installed, receive
 
+from core.engine.following import LEADER, ME, THREE, following
+from core.engine.snapshot_checks import DONE, installed, receive
 from raftkit_core.engine.commands import DeleteConflictLog, InstallSnapshot, PurgeLog, Respond, SaveVote, SendPreVote
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.errors import CommitContradicted, PeerBusy, StorageCorrupt

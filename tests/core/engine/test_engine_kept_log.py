@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from leading import ack, answer, lagging, targets, write
 from msgspec.structs import replace
 
+from core.engine.leading import ack, answer, lagging, targets, write
 from raftkit_core.engine.commands import PurgeLog, ReplicateSnapshot
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.handlers.snapshot import KEPT_LEAST_BYTES, KEPT_SNAPSHOTS

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from lease_checks import LEADER, THREE, ZERO, ask, following, heard, leading
 
+from core.engine.lease_checks import LEADER, THREE, ZERO, ask, following, heard, leading
 from raftkit_core.engine.commands import QuitLeader, SaveVote, SendPreVote
 from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.testing.builders import engine_with, flush, log_id, membership, membership_entry, node, vote

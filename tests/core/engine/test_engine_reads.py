@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from lease_checks import NOOP, ZERO, following, heard, leading, read
 
+from core.engine.lease_checks import NOOP, ZERO, following, heard, leading, read
 from raftkit_core.engine.commands import ConfirmRead, Respond, SendHeartbeat
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import ForwardToLeader, QuorumNotEnough

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from leading import BLANK, LEADING, THREE, ZERO, ack, answer, lagging, leading, write
 
+from core.engine.leading import BLANK, LEADING, THREE, ZERO, ack, answer, lagging, leading, write
 from raftkit_core.engine.commands import (
     AppendInputEntries,
     Command,

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from following import LEADER, THREE, ZERO, following
 from msgspec.structs import replace
-from snapshot_checks import DONE, installed, receive
 
+from core.engine.following import LEADER, THREE, ZERO, following
+from core.engine.snapshot_checks import DONE, installed, receive
 from raftkit_core.config import LogBytesSinceLast, LogsSinceLast, Never
 from raftkit_core.engine.commands import BuildSnapshot, Commit, DeleteConflictLog, PurgeLog, Respond
 from raftkit_core.engine.engine import Engine

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from leading import BLANK, THREE, ZERO, ack, answer, lagging, leading, targets, write
 
+from core.engine.leading import BLANK, THREE, ZERO, ack, answer, lagging, leading, targets, write
 from raftkit_core.engine.commands import (
     BuildSnapshot,
     PurgeLog,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from election_checks import LAST, ME, MINE, ZERO, ask, candidate, refused, voter
 
+from core.engine.election_checks import LAST, ME, MINE, ZERO, ask, candidate, refused, voter
 from raftkit_core.engine.commands import (
     AppendInputEntries,
     BecomeLeader,

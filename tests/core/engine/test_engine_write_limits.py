@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from leading import BLANK, LEADING, THREE, ZERO, ack, leading, write
 
+from core.engine.leading import BLANK, LEADING, THREE, ZERO, ack, leading, write
 from raftkit_core.errors import ConditionFailed, ForwardToLeader, Overloaded
 from raftkit_core.testing.builders import elect, engine_with, flush, vote
 from raftkit_core.types.condition import WriteCondition

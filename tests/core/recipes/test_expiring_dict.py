@@ -5,9 +5,9 @@ from decimal import Decimal
 from random import Random
 
 import pytest
-from driven import Driven
 from seeding import seeds
 
+from core.recipes.driven import Driven
 from raftkit_core import Replicated
 from raftkit_core.errors import CommandRejected
 from raftkit_core.recipes import DictFull, ExpiringDict

@@ -5,11 +5,11 @@ import subprocess
 import sys
 from collections import Counter
 
-import job_programs
 import pytest
-from job_programs import Jobs
 from waiting import eventually
 
+from core.recipes import job_programs
+from core.recipes.job_programs import Jobs
 from raftkit_core.errors import RaftError
 from raftkit_core.recipes import QueueCounts
 from raftkit_core.testing.ports import free_ports

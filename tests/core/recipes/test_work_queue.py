@@ -8,9 +8,9 @@ from operator import attrgetter
 from random import Random
 
 import pytest
-from driven import Driven
 from seeding import seeds
 
+from core.recipes.driven import Driven
 from raftkit_core import Replicated, command
 from raftkit_core.errors import CommandRejected, LevelTooLow, OutcomeUnknown, RaftError, Unreachable, WaitTimeout
 from raftkit_core.recipes import DeadLetter, QueueCounts, QueueFull, WorkQueue, work_queue

@@ -15,9 +15,9 @@ from uuid import UUID, uuid4
 import msgspec
 import pydantic
 import pytest
-from test_ordinary_python import Replica, Scripted, throw
-from test_over_http import node
 
+from core.replicated.test_ordinary_python import Replica, Scripted, throw
+from core.replicated.test_over_http import node
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand, ConfigError
 from raftkit_core.replicated.encoding import copying, datatypes, snapshot_frames

@@ -10,9 +10,9 @@ from random import Random
 
 import msgspec
 import pytest
-from random_programs import Failed, Program, random_class, round_trip, shown
 from seeding import seeds
 
+from core.replicated.random_programs import Failed, Program, random_class, round_trip, shown
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.encoding import copying, snapshot_frames, values
 from raftkit_core.replicated.machine import machine_type

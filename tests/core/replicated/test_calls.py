@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from warehouse import OutOfStock, Shelf, Warehouse
 
+from core.replicated.warehouse import OutOfStock, Shelf, Warehouse
 from raftkit_core import Node, ReadPolicy, Replicated, command, open_raft
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import BadCommand, CommandRejected, ConfigError, LeadershipLost, QuorumNotEnough

@@ -10,8 +10,8 @@ from functools import cache, lru_cache
 import pytest
 from class_forms import both_forms, on_the_leader
 from tills import running
-from working_copies import Leader, no_checkpoints
 
+from core.replicated.working_copies import Leader, no_checkpoints
 from raftkit_core import Replicated, command, query
 
 pytestmark = pytest.mark.virtual_time

@@ -12,9 +12,9 @@ from typing import Annotated
 
 import pydantic
 import pytest
-from deploying import forecast, recorded, roll, snapshot, starts, starts_after_full_stop
-from random_edits import REQUIRED, Release
 
+from core.replicated.deploying import forecast, recorded, roll, snapshot, starts, starts_after_full_stop
+from core.replicated.random_edits import REQUIRED, Release
 from raftkit_core import Replicated, command, query
 from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import LevelMismatch, Overloaded, RaftError

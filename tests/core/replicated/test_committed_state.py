@@ -7,8 +7,8 @@ from functools import lru_cache
 
 import pydantic
 import pytest
-from working_copies import Leader, machine_of, no_checkpoints, restored
 
+from core.replicated.working_copies import Leader, machine_of, no_checkpoints, restored
 from raftkit_core import Replicated, command
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.testing import rehearse

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from moody import Account, machines, variant
 
+from core.replicated.moody import Account, machines, variant
 from raftkit_core import Config
 from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import Diverged, OutcomeUnknown

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from random_models import Release, Surroundings, carried, edit, random_design, records_in, shown
 from seeding import seeds
 
+from core.replicated.random_models import Release, Surroundings, carried, edit, random_design, records_in, shown
 from raftkit_core.errors import CommandRejected, LevelMismatch
 from raftkit_core.replicated.editing import layouts
 from raftkit_core.replicated.encoding import readers, round_trip, stored_form

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 import attrs
 import msgspec
 import pytest
-from deploying import forecast, starts
 from pydantic import BaseModel, model_validator
 
+from core.replicated.deploying import forecast, starts
 from raftkit_core import Replicated, command, query
 from raftkit_core.testing.cluster import memory_cluster
 

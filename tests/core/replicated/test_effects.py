@@ -16,8 +16,8 @@ from uuid import UUID, uuid4
 import msgspec
 import pydantic
 import pytest
-from working_copies import Leader, apply, machine_of, no_checkpoints, on_leader, restored
 
+from core.replicated.working_copies import Leader, apply, machine_of, no_checkpoints, on_leader, restored
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.encoding.rules import Rules

@@ -20,9 +20,9 @@ import pydantic
 import pytest
 from msgspec import convert as checked
 from seeding import seeds
-from test_ordinary_python import Replica, Scripted
-from test_over_http import node
 
+from core.replicated.test_ordinary_python import Replica, Scripted
+from core.replicated.test_over_http import node
 from raftkit_core import Config, Replicated, SnapshotPolicy, command, open_raft, query
 from raftkit_core.errors import BadCommand, CommandRejected, LevelTooLow, RaftError
 from raftkit_core.recipes import WorkQueue

@@ -10,8 +10,8 @@ import attrs
 import msgspec
 import pydantic
 import pytest
-from working_copies import Leader, no_checkpoints, on_leader, restored
 
+from core.replicated.working_copies import Leader, no_checkpoints, on_leader, restored
 from raftkit_core import Replicated, command, query
 from raftkit_core.replicated.machine import machine_type
 

@@ -16,8 +16,8 @@ from uuid import UUID
 import msgspec
 import pytest
 from pydantic import BaseModel, field_validator
-from working_copies import Leader, machine_of, no_checkpoints, restored
 
+from core.replicated.working_copies import Leader, machine_of, no_checkpoints, restored
 from raftkit_core import Node, NotUnique, Replicated, command, index, open_raft, query
 from raftkit_core.errors import BadCursor, CommandRejected
 from raftkit_core.replicated.indexing.ordering import COMPARABLE_VALUES, END, ordered

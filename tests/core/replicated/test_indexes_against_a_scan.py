@@ -9,11 +9,11 @@ from random import Random
 
 import msgspec
 import pytest
-from deploying import save, snapshot
-from random_indexes import KEYS, SPECS, Indexed, Lacking, Report, compare, expect, new_record
 from seeding import seeds
-from working_copies import Leader, machine_of, no_checkpoints, restored
 
+from core.replicated.deploying import save, snapshot
+from core.replicated.random_indexes import KEYS, SPECS, Indexed, Lacking, Report, compare, expect, new_record
+from core.replicated.working_copies import Leader, machine_of, no_checkpoints, restored
 from raftkit_core import NotUnique, read_backup
 from raftkit_core.errors import CommandRejected, RaftError
 from raftkit_core.replicated.indexes import Rows

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 from seeding import seeds
-from working_copies import Leader, batch_of, finished, machine_of, no_checkpoints, restored
 
+from core.replicated.working_copies import Leader, batch_of, finished, machine_of, no_checkpoints, restored
 from raftkit_core import Replicated, command, index
 from raftkit_core.replicated.indexing.upkeep import INDEX_STEP_ITEMS, Indexes
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 import pytest
 from class_forms import both_forms
 from tills import running
-from working_copies import Leader, machine_of, no_checkpoints
 
+from core.replicated.working_copies import Leader, machine_of, no_checkpoints
 from raftkit_core import Config, NotUnique, Replicated, command, index, query
 from raftkit_core.errors import BadCommand, ConfigError
 from raftkit_core.replicated.encoding.values import CALL_STEP_ITEMS

@@ -10,8 +10,8 @@ from importlib.util import module_from_spec, spec_from_file_location
 from itertools import product
 
 import pytest
-from deploying import recorded, roll, snapshot, starts, starts_after_full_stop
 
+from core.replicated.deploying import recorded, roll, snapshot, starts, starts_after_full_stop
 from raftkit_core import Raft
 from raftkit_core.testing.cluster import memory_cluster
 

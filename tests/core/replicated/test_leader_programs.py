@@ -10,15 +10,15 @@ from contextlib import contextmanager, suppress
 from random import Random
 
 import pytest
-import random_models
-from random_ledgers import World
-from random_models import Release, Surroundings, carried, edit, random_design, shown
-from random_programs import random_class
 from seeding import seeds
-from test_against_plain_python import Model, look, method, shown_state, state_hash
-from test_edited_programs import run
-from working_copies import Leader, apply, finished, machine_of, no_checkpoints, on_leader, restored
 
+from core.replicated import random_models
+from core.replicated.random_ledgers import World
+from core.replicated.random_models import Release, Surroundings, carried, edit, random_design, shown
+from core.replicated.random_programs import random_class
+from core.replicated.test_against_plain_python import Model, look, method, shown_state, state_hash
+from core.replicated.test_edited_programs import run
+from core.replicated.working_copies import Leader, apply, finished, machine_of, no_checkpoints, on_leader, restored
 from raftkit_core.errors import CommandRejected, ConfigError, LevelMismatch
 from raftkit_core.replicated.encoding import readers, snapshot_frames
 from raftkit_core.replicated.leader import effects, working_copy

@@ -11,8 +11,8 @@ from uuid import UUID, uuid4
 import msgspec
 import pydantic
 import pytest
-from working_copies import Leader, apply, machine_of, no_checkpoints, restored
 
+from core.replicated.working_copies import Leader, apply, machine_of, no_checkpoints, restored
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand, LevelMismatch
 from raftkit_core.replicated.description import call_from_json

@@ -4,9 +4,9 @@ from decimal import Decimal
 from typing import Annotated
 
 import pytest
-from deploying import starts
 from pydantic import AfterValidator, BaseModel, Field, model_validator
 
+from core.replicated.deploying import starts
 from raftkit_core import Replicated, command, query
 from raftkit_core.testing.cluster import memory_cluster
 

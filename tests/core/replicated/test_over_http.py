@@ -10,9 +10,9 @@ from datetime import datetime
 
 import msgspec
 import pytest
-from moody import Account
-from warehouse import OutOfStock, Shelf, Warehouse
 
+from core.replicated.moody import Account
+from core.replicated.warehouse import OutOfStock, Shelf, Warehouse
 from raftkit_core import Node, Raft, Replicated, command, open_raft, query
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected
 from raftkit_core.state_machine.simple import SimpleStateMachine
@@ -31,7 +31,7 @@ async def node(machine: str) -> AsyncIterator[tuple[Raft, str]]:
 
 
 async def test_a_client_calls_a_replicated_class() -> None:
-    async with node("import:warehouse:Warehouse") as (_, url), Client([url]) as client:
+    async with node("import:core.replicated.warehouse:Warehouse") as (_, url), Client([url]) as client:
         warehouse = Warehouse(client)
         assert await warehouse.add("bolt", 3, price=2) == 3
         assert await warehouse.reserve("bolt", "ann") == Shelf(3, ["ann"])
@@ -54,7 +54,7 @@ async def test_calling_a_cluster_that_runs_another_machine_fails_with_a_hint() -
 
 @pytest.mark.slow
 async def test_a_blocking_client_can_call_and_watch_a_replicated_class() -> None:
-    async with node("import:warehouse:Warehouse") as (_, url):
+    async with node("import:core.replicated.warehouse:Warehouse") as (_, url):
 
         def blocking() -> None:
             with SyncClient([url]) as client:
@@ -73,7 +73,7 @@ async def test_a_blocking_client_can_call_and_watch_a_replicated_class() -> None
 
 @pytest.mark.slow
 async def test_a_watched_query_gives_each_new_answer() -> None:
-    async with node("import:warehouse:Warehouse") as (raft, url), Client([url]) as client:
+    async with node("import:core.replicated.warehouse:Warehouse") as (raft, url), Client([url]) as client:
         for warehouse in (Warehouse(raft), Warehouse(client)):
             before = await warehouse.count("bolt")
             found: list[int] = []
@@ -88,7 +88,7 @@ async def test_a_watched_query_gives_each_new_answer() -> None:
 
 @pytest.mark.slow
 async def test_an_exception_of_a_watched_query_ends_the_watch() -> None:
-    async with node("import:test_over_http:Flags") as (raft, url), Client([url]) as client:
+    async with node("import:core.replicated.test_over_http:Flags") as (raft, url), Client([url]) as client:
         for flags in (Flags(raft), Flags(client)):
             await flags.switch("dark", True)
             found = []
@@ -152,7 +152,7 @@ class Closed(Counter):
 
 @pytest.mark.slow
 async def test_any_machine_can_be_queried_and_watched_from_another_process() -> None:
-    async with node("import:test_over_http:Counter") as (raft, url), Client([url]) as client:
+    async with node("import:core.replicated.test_over_http:Counter") as (raft, url), Client([url]) as client:
         await client.write(Add(2))
         assert await client.read(Total(3)) == 6
         assert await client.read({"type": "total"}, "stale") == 2
@@ -168,7 +168,7 @@ async def test_any_machine_can_be_queried_and_watched_from_another_process() -> 
 
 
 async def test_a_machine_without_a_query_type_takes_no_queries_from_outside() -> None:
-    async with node("import:test_over_http:Closed") as (raft, url), Client([url]) as client:
+    async with node("import:core.replicated.test_over_http:Closed") as (raft, url), Client([url]) as client:
         assert await raft.read(Total()) == 0
         with pytest.raises(BadRequest, match="takes no queries from other processes"):
             await client.read(Total())
@@ -192,7 +192,7 @@ async def test_client_read_accepts_get_and_list_keys_for_the_kv_machine() -> Non
 @pytest.mark.parametrize("limit", [1, float("inf")])
 async def test_queries_see_arguments_as_commands_do(anything, limit) -> None:
     arguments = datetime.fromisoformat("2030-01-01T00:30+02:00"), anything, limit
-    async with node("import:moody:Account") as (raft, url), Client([url]) as client:
+    async with node("import:core.replicated.moody:Account") as (raft, url), Client([url]) as client:
         seen = await Account(raft).as_command(*arguments)
         for account in (Account(raft), Account(client)):
             assert await account.as_query(*arguments) == await account.as_command(*arguments) == seen
@@ -207,7 +207,11 @@ class Newer(Account, new_in={2: ["pay.dry_run"]}):
 
 
 async def test_a_parameter_that_the_node_does_not_know_is_refused() -> None:
-    async with node("import:moody:Account") as (raft, url), Client([url]) as client, client.open_session() as session:
+    async with (
+        node("import:core.replicated.moody:Account") as (raft, url),
+        Client([url]) as client,
+        client.open_session() as session,
+    ):
         for connection in (raft, client, session):
             with pytest.raises(BadCommand, match="does not know 'dry_run'"):
                 await Newer(connection).pay(10, dry_run=True)
@@ -242,7 +246,7 @@ class Checking(Replicated):
 
 @pytest.mark.slow
 async def test_an_argument_that_fails_its_own_assertion_is_refused() -> None:
-    async with node("import:test_over_http:Checking") as (_, url), Client([url]) as client:
+    async with node("import:core.replicated.test_over_http:Checking") as (_, url), Client([url]) as client:
         with pytest.raises(BadCommand, match="AssertionError"):
             await client.write({"type": "add", "checked": {"count": 0}})
         with pytest.raises(BadRequest, match="AssertionError"):

@@ -6,8 +6,8 @@ from functools import cached_property
 from typing import Generic, TypeVar
 
 import pytest
-from test_over_http import node
 
+from core.replicated.test_over_http import node
 from raftkit_core import Part, Replicated, command, procedure, query
 from raftkit_core.errors import BadCommand, ConfigError
 from raftkit_core.recipes import WorkQueue

@@ -22,8 +22,8 @@ import msgspec
 import pytest
 from class_forms import on_the_leader
 from seeding import seeds
-from working_copies import Leader, finished
 
+from core.replicated.working_copies import Leader, finished
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.leader import effects

@@ -8,10 +8,10 @@ from random import Random
 
 import msgspec
 import pytest
-from deploying import forecast, recorded, snapshot, starts, starts_after_full_stop
-from random_edits import HOLDERS, KINDS, REQUIRED, VALUES, Release, edited, random_field
 from seeding import seeds
 
+from core.replicated.deploying import forecast, recorded, snapshot, starts, starts_after_full_stop
+from core.replicated.random_edits import HOLDERS, KINDS, REQUIRED, VALUES, Release, edited, random_field
 from raftkit_core.testing.cluster import memory_cluster
 
 pytestmark = pytest.mark.slow

@@ -19,8 +19,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from warehouse import OutOfStock, Shelf, Warehouse
 
+from core.replicated.warehouse import OutOfStock, Shelf, Warehouse
 from raftkit_core import Replicated, command, query
 from raftkit_core.testing import rehearse
 

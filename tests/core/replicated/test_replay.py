@@ -14,8 +14,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from click.testing import CliRunner
-from moody import Account, variant
 
+from core.replicated.moody import Account, variant
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, command, open_raft
 from raftkit_core.errors import CommandRejected, Fatal, LevelMismatch, OutcomeUnknown, ReplayDiffers, Stopped
@@ -302,7 +302,7 @@ async def test_a_node_runs_without_its_receipts(tmp_path, caplog):
 
 
 async def skip(folder, name, index):
-    store = ["--id", name, "--data-dir", str(folder / name), "--state-machine", "import:moody:Account"]
+    store = ["--id", name, "--data-dir", str(folder / name), "--state-machine", "import:core.replicated.moody:Account"]
     return await asyncio.to_thread(CliRunner().invoke, cli, ["--yes", "storage", "skip", str(index), *store])
 
 

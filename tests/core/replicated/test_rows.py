@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import pytest
 from seeding import seeds
-from working_copies import Leader, no_checkpoints
 
+from core.replicated.working_copies import Leader, no_checkpoints
 from raftkit_core import Replicated, Rows, command, index, query
 from raftkit_core.errors import BadCursor
 from raftkit_core.replicated.indexing import drafts

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from working_copies import machine_of, no_checkpoints, restored
 
+from core.replicated.working_copies import machine_of, no_checkpoints, restored
 from raftkit_core import Replicated, command
 from raftkit_core.replicated.encoding.snapshot_frames import FRAME_BYTES, groups_of, packed, parts_of
 

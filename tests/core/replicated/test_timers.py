@@ -8,8 +8,8 @@ from random import Random
 
 import msgspec
 import pytest
-from reminders import Crowd, Reminders
 
+from core.replicated.reminders import Crowd, Reminders
 from raftkit_core import Config, Part, Replicated, command, query
 from raftkit_core.errors import BadCommand, CommandRejected, ConfigError, RaftError
 from raftkit_core.replicated.machine import machine_type

@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 from click.testing import CliRunner
-from reminders import Reminders
 
+from core.replicated.reminders import Reminders
 from raftkit_cli.main import cli
 from raftkit_core import command, open_raft
 from raftkit_core.errors import Fatal

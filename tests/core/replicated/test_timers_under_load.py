@@ -7,10 +7,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
-from reminders import Crowd
 
 from benchmarks.cluster import get, raftkit_servers
 from benchmarks.measure import cpu_seconds
+from core.replicated.reminders import Crowd
 from raftkit_http import Client
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
 @asynccontextmanager
 async def crowd(monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent))
-    async with raftkit_servers("--state-machine", "import:reminders:Crowd") as servers:
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+    async with raftkit_servers("--state-machine", "import:core.replicated.reminders:Crowd") as servers:
         yield servers, await servers.leader()
 
 

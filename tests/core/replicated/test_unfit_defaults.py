@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from deploying import recorded, snapshot, starts
-from random_edits import REQUIRED, Release
 
+from core.replicated.deploying import recorded, snapshot, starts
+from core.replicated.random_edits import REQUIRED, Release
 from raftkit_core.replicated.editing.layouts import Edit
 from raftkit_core.testing.cluster import memory_cluster
 

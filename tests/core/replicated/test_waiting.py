@@ -4,8 +4,8 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from reminders import Reminders
 
+from core.replicated.reminders import Reminders
 from raftkit_core import Config, Node, Replicated, command, open_raft, query
 from raftkit_core.errors import ConfigError, Stopped, WaitTimeout
 from raftkit_core.testing import Simulation, rehearse

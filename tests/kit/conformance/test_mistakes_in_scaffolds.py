@@ -8,8 +8,8 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from wrong.scaffolds import MISTAKES, deferring
 
+from kit.conformance.wrong.scaffolds import MISTAKES, deferring
 from raftkit_cli.plugins.scaffold import check_name, render, write_package
 from raftkit_core.testing.conformance.kit import check_released, resources
 from raftkit_core.testing.recording_service import RecordingService

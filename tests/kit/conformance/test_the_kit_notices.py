@@ -6,9 +6,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from wrong.log_storages import WRONG, Right, WrongLogStorage
-from wrong.snapshot_storages import WRONG_SNAPSHOTS, RightSnapshots, WrongSnapshots
 
+from kit.conformance.wrong.log_storages import WRONG, Right, WrongLogStorage
+from kit.conformance.wrong.snapshot_storages import WRONG_SNAPSHOTS, RightSnapshots, WrongSnapshots
 from raftkit_core import testing
 from raftkit_core.storage import file_snapshots
 from raftkit_core.testing.conformance.kit import case_names, clause_of, clauses_of

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from histories import get, put
 from msgspec import UNSET
 
+from kit.linearizability.histories import get, put
 from raftkit_core.errors import ForwardToLeader, OutcomeUnknown, PreconditionFailed
 from raftkit_core.testing.linearizability import DurableWrite, Header, History, judge
 from raftkit_core.types.kv import KeyValue, WriteResult

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from histories import brute_force, random_history, without_witness
 
+from kit.linearizability.histories import brute_force, random_history, without_witness
 from raftkit_core.testing.linearizability import DurableWrite, check_witness, check_zones, judge, search, settle
 from raftkit_core.testing.linearizability.log_order import explains
 from raftkit_core.testing.linearizability.zones import can_decide

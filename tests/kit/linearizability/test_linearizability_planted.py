@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import pytest
-from histories import cas, delete, get, put
 
+from kit.linearizability.histories import cas, delete, get, put
 from raftkit_core.testing.linearizability import (
     DurableWrite,
     Operation,
@@ -178,7 +178,7 @@ def test_the_witness_check_rejects_a_wrong_history_and_says_why(name: str) -> No
 
 
 def without_revisions(operations: Sequence[Operation]) -> list[Operation]:
-    from histories import without_witness
+    from kit.linearizability.histories import without_witness
 
     return settle(without_witness(operations))
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from histories import cas, delete, get, put
-
+from kit.linearizability.histories import cas, delete, get, put
 from raftkit_core.testing.linearizability import DurableWrite, Operation, check_zones, judge, search, settle
 from raftkit_core.testing.linearizability.search import _compile
 

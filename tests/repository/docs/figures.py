@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from importlib.metadata import version
 from itertools import groupby
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.cases.beside_etcd import ALONE, BLOCKING, MANY_CALLERS, MANY_CLIENTS, NATIVE, PYTHON, RAFTKIT
 from benchmarks.measure import ON_SQLITE

@@ -17,9 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
 
-import stand_ins
-
 from raftkit_core.testing.ports import free_ports
+from repository.docs import stand_ins
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 BLOCK = re.compile(r"^(?P<indent> *)```console\n(?P<body>.*?)^(?P=indent)```$", re.DOTALL | re.MULTILINE)

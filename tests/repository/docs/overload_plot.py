@@ -3,7 +3,7 @@
 from itertools import groupby
 from math import ceil
 
-from figures import read
+from repository.docs.figures import read
 
 COLOURS = ("#1d4ed8", "#c2410c")
 

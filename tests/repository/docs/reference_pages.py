@@ -15,14 +15,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-import cli_page
-import figures
-import limits_table
 import msgspec
-import overload_plot
-import python_api
-import served_metrics
-import totals
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from raftkit_cli.invocation.exit_codes import exit_code_of
 from raftkit_cli.invocation.failures import HINTS
@@ -30,6 +25,7 @@ from raftkit_core.config import Config
 from raftkit_core.config_file import NODE_KEYS_OF_CONFIG, raft_text
 from raftkit_core.errors import ERRORS_BY_CODE
 from raftkit_http.api.envelope import status_of
+from repository.docs import cli_page, figures, limits_table, overload_plot, python_api, served_metrics, totals
 
 ROOT = Path(__file__).resolve().parents[3]
 PART = re.compile(r"(<!-- generated: (?P<name>\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

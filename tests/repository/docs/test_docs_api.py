@@ -6,10 +6,10 @@ import re
 
 import aiohttp
 import pytest
-from curl_session import PAGE, Example, examples, nodes, run, variables_in
 
 from raftkit_http.api.openapi import path_of
 from raftkit_http.routes.table import routes
+from repository.docs.curl_session import PAGE, Example, examples, nodes, run, variables_in
 
 NAMES = re.compile(r'"(\w+)":')
 EVENT = re.compile(r"^event: (\w+)$", re.MULTILINE)

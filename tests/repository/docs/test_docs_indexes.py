@@ -6,10 +6,10 @@ from datetime import UTC, datetime, timedelta
 from importlib import import_module
 
 import pytest
-from test_docs_python import EXAMPLES, saved_files
 
 from raftkit_core import command, query
 from raftkit_core.testing.cluster import memory_cluster
+from repository.docs.test_docs_python import EXAMPLES, saved_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -7,10 +7,11 @@ import re
 from pathlib import Path
 
 import pytest
-from machines import Machines, NetworkedMachines, commands, section, without
-from namespaces import Namespaces, why_not
-from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
-from stand_ins import wait_until
+
+from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+from repository.docs.machines import Machines, NetworkedMachines, commands, section, without
+from repository.docs.stand_ins import wait_until
+from suites.faults.namespaces import Namespaces, why_not
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 

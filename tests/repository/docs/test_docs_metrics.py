@@ -6,10 +6,10 @@ import re
 from pathlib import Path
 
 import pytest
-from served_metrics import served
 
 from raftkit_core.admin.status import NodeStatus
 from raftkit_http.api.metrics import NodeCollector
+from repository.docs.served_metrics import served
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 

@@ -16,7 +16,8 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from page_programs import run_as_described, run_three, with_free_ports
+
+from repository.docs.page_programs import run_as_described, run_three, with_free_ports
 
 pytestmark = pytest.mark.slow
 

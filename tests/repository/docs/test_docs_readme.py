@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 from neighbouring_ports import base_port
-from test_docs_console import CONSOLE, FENCE, ROOT
+
+from repository.docs.test_docs_console import CONSOLE, FENCE, ROOT
 
 README = (ROOT / "README.md").read_text()
 FIRST, INSTALL, SESSION = CONSOLE.findall(README)

@@ -6,8 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from machines import section
-from test_docs_python import EXAMPLES
+
+from repository.docs.machines import section
+from repository.docs.test_docs_python import EXAMPLES
 
 PAGE = section("guides/timers.md", "Ready-made parts")
 MAILER, *OTHERS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)

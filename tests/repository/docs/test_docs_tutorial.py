@@ -13,12 +13,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-import stand_ins
 from company_ca import issue, issuing_ca
-from machines import Machines, NetworkedMachines, commands, section
-from namespaces import Namespaces, why_not
 from neighbouring_ports import base_port
-from test_docs_console import FENCE, ROOT
+
+from repository.docs import stand_ins
+from repository.docs.machines import Machines, NetworkedMachines, commands, section
+from repository.docs.test_docs_console import FENCE, ROOT
+from suites.faults.namespaces import Namespaces, why_not
 
 PAGE = section("start/tutorial.md") + section("operate/backup.md", "Copy production to a laptop")
 PRODUCTION = (

@@ -8,7 +8,8 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from test_docs_python import EXAMPLES, FENCE, ROOT, saved_files
+
+from repository.docs.test_docs_python import EXAMPLES, FENCE, ROOT, saved_files
 
 PAGES = [(ROOT / f"docs/guides/{name}.md").read_text() for name in ("indexes", "timers", "migrations", "data")]
 LINKED = sorted({name for page in PAGES for name in re.findall(r"\(\.\./examples/(\w+\.py)\)", page)})

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from etcd_programs import install_clients
+
+from suites.etcd.etcd_programs import install_clients
 
 
 @pytest.fixture(scope="session")

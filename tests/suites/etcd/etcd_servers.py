@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from etcd_programs import etcd_binary
 from waiting import until
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, LocalNode
 from raftkit_core.testing.ports import free_ports
+from suites.etcd.etcd_programs import etcd_binary
 
 _direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 

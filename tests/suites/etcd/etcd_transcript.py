@@ -19,7 +19,7 @@ from http.client import HTTPConnection
 from pprint import pformat
 from typing import Any, NamedTuple
 
-from etcd_requests import KEYS, NO_END, Body, History, Lease, Requests, Revision
+from suites.etcd.etcd_requests import KEYS, NO_END, Body, History, Lease, Requests, Revision
 
 REQUESTS_PER_NODE = 50
 """After this many requests, the client turns to the next node."""

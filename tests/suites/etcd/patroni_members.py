@@ -12,11 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from etcd_programs import postgres_folder
-from etcd_servers import fetch
 from waiting import until
 
 from raftkit_core.testing.ports import free_ports
+from suites.etcd.etcd_programs import postgres_folder
+from suites.etcd.etcd_servers import fetch
 
 SCOPE = "shop"
 TTL_SECONDS = 20

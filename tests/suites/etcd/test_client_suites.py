@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from etcd_programs import etcdctl_binary
-from etcd_servers import gateways, real_etcd
 
 from raftkit_core.admin.tokens import new_token
+from suites.etcd.etcd_programs import etcdctl_binary
+from suites.etcd.etcd_servers import gateways, real_etcd
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(1200)]
 

@@ -11,11 +11,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from etcd_servers import Gateways, fetch, gateways
-from patroni_members import SCOPE, TTL_SECONDS, Member, database_user
 from waiting import until
 
 from raftkit_core.admin.tokens import new_token
+from suites.etcd.etcd_servers import Gateways, fetch, gateways
+from suites.etcd.patroni_members import SCOPE, TTL_SECONDS, Member, database_user
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(1200)]
 

@@ -9,15 +9,15 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from etcd_requests import Revision
-from etcd_servers import gateways, real_etcd
-from etcd_transcript import Exchange, assert_equal, transcript
 from seeding import seeds
 
 from raftkit_core import Node, open_raft
 from raftkit_core.testing.ports import free_ports
 from raftkit_http.etcd import keys, watch
 from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+from suites.etcd.etcd_requests import Revision
+from suites.etcd.etcd_servers import gateways, real_etcd
+from suites.etcd.etcd_transcript import Exchange, assert_equal, transcript
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(3000)]
 

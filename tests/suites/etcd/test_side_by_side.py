@@ -8,12 +8,12 @@ import urllib.error
 from pathlib import Path
 
 import pytest
-from etcd_servers import fetch, gateways
-from test_client_suites import TOOZ, run_suite
-from test_patroni import database, leader_key, orders
 from waiting import until
 
 from raftkit_core.admin.tokens import new_token
+from suites.etcd.etcd_servers import fetch, gateways
+from suites.etcd.test_client_suites import TOOZ, run_suite
+from suites.etcd.test_patroni import database, leader_key, orders
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(1200)]
 

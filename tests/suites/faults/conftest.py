@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-import namespaces
 import pytest
-from fuse_disk import FuseDisk, why_not
+
+from suites.faults import namespaces
+from suites.faults.fuse_disk import FuseDisk, why_not
 
 
 @pytest.fixture

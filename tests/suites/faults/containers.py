@@ -18,8 +18,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 
-import namespaces
-from namespaces import Namespaces
+from suites.faults import namespaces
+from suites.faults.namespaces import Namespaces
 
 USER = 54321
 PATH = f"{Path(sys.executable).parent}:/usr/bin:/bin"

@@ -12,11 +12,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from fuse_disk import FuseDisk
-from tcp_proxy import Links, Proxy, owner_among
-from trials import TrialCluster, others, pick_leader_first
-
 from raftkit_core.testing.ports import free_ports
+from suites.faults.fuse_disk import FuseDisk
+from suites.faults.tcp_proxy import Links, Proxy, owner_among
+from suites.faults.trials import TrialCluster, others, pick_leader_first
 
 # --- processes ------------------------------------------------------------------------------------------------------
 

@@ -7,10 +7,10 @@ import subprocess
 import sys
 
 import pytest
-from trials import TrialCluster
 
 from raftkit_core.errors import NoSpace
 from raftkit_http import Client
+from suites.faults.trials import TrialCluster
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 

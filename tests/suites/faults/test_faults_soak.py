@@ -16,8 +16,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from fuse_disk import why_not
-from nemeses import (
+from seeding import seeds
+
+from suites.faults.fuse_disk import why_not
+from suites.faults.nemeses import (
     PowerCuts,
     fuse_disks,
     garbles,
@@ -31,9 +33,8 @@ from nemeses import (
     slow,
     transfers,
 )
-from seeding import seeds
-from trials import Nemesis, TrialCluster, said, trial
-from users import CLASS
+from suites.faults.trials import Nemesis, TrialCluster, said, trial
+from suites.faults.users import CLASS
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 

@@ -19,7 +19,6 @@ import pytest
 from in_folders import flip_text
 from live_folders import contents
 from real_cluster import SETTLE_S, RealNode
-from trials import TrialCluster, pick_leader_first, said, trial
 
 from raftkit_core import AutopilotPolicy, Node
 from raftkit_core.clock import SystemClock
@@ -28,6 +27,7 @@ from raftkit_core.storage.file_snapshots import FileSnapshotStorage
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.adapter import AdapterContext
+from suites.faults.trials import TrialCluster, pick_leader_first, said, trial
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1200)]
 

@@ -7,12 +7,13 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
-import fuse_disk
 import pytest
-from namespaces import HUB
-from nemeses import fuse_disks, slow_syncs
-from trials import TrialCluster, trial
 from waiting import eventually, until
+
+from suites.faults import fuse_disk
+from suites.faults.namespaces import HUB
+from suites.faults.nemeses import fuse_disks, slow_syncs
+from suites.faults.trials import TrialCluster, trial
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 

@@ -13,10 +13,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from containers import USER, Container, why_not
-from namespaces import HUB, Namespaces
-from redis_servers import BINARIES, NO_SERVER
-from unattended import settings_of_the_manifest
+
+from redis_storage.redis_servers import BINARIES, NO_SERVER
+from suites.faults.containers import USER, Container, why_not
+from suites.faults.namespaces import HUB, Namespaces
+from suites.faults.unattended import settings_of_the_manifest
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 

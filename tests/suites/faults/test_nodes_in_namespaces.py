@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from namespaces import Namespaces
-from trials import TrialCluster
+
+from suites.faults.namespaces import Namespaces
+from suites.faults.trials import TrialCluster
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from nemeses import kills, pauses, transfers
-from trials import STORAGE, TrialCluster, said, trial
-from users import CLASS
 
 from raftkit_core.admin.client import Consistency
+from suites.faults.nemeses import kills, pauses, transfers
+from suites.faults.trials import STORAGE, TrialCluster, said, trial
+from suites.faults.users import CLASS
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 

@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fuse_disk import why_not
-from nemeses import PowerCuts, fuse_disks
-from trials import STORAGE, TrialCluster, others, said, trial
-from users import CLASS
 
 from raftkit_core.errors import RaftError
 from raftkit_core.testing.linearizability import History, judge
+from suites.faults.fuse_disk import why_not
+from suites.faults.nemeses import PowerCuts, fuse_disks
+from suites.faults.trials import STORAGE, TrialCluster, others, said, trial
+from suites.faults.users import CLASS
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 

@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from nemeses import LinkNemesis, garbles, on, one_way, partitions, proxied, repeats, slow
-from tcp_proxy import Frames, Links, Proxy
-from trials import said, trial
-from users import CLASS
 
 from raftkit_core.testing.ports import free_ports
+from suites.faults.nemeses import LinkNemesis, garbles, on, one_way, partitions, proxied, repeats, slow
+from suites.faults.tcp_proxy import Frames, Links, Proxy
+from suites.faults.trials import said, trial
+from suites.faults.users import CLASS
 
 pytestmark = [
     pytest.mark.faults,

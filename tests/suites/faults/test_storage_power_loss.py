@@ -9,8 +9,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from fuse_disk import FuseDisk
-from redis_servers import BINARIES, NO_SERVER, RedisServer
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import StorageError, StorageFull, StoreLostWrites
@@ -22,6 +20,8 @@ from raftkit_core.testing.conformance.snapshot_storage import published, snapsho
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.log_id import index_of
 from raftkit_sqlite import SqliteLogStorage
+from redis_storage.redis_servers import BINARIES, NO_SERVER, RedisServer
+from suites.faults.fuse_disk import FuseDisk
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(180)]
 

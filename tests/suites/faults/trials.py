@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from real_cluster import SETTLE_S, RealCluster
-from registers import Registers
-from users import CLASS, Books, ClassUser, KeyUser
 
 from raftkit_core.admin.client import Consistency
 from raftkit_core.errors import RaftError
 from raftkit_core.testing.linearizability import History, Report, judge
 from raftkit_core.testing.linearizability.workload import Workload, header_of, record
 from raftkit_http import Client
+from suites.faults.registers import Registers
+from suites.faults.users import CLASS, Books, ClassUser, KeyUser
 
 STORAGE = os.environ.get("RAFTKIT_FAULTS_STORAGE", "segments:log")
 """The log storage of the nodes, unless a test names one."""
@@ -45,7 +45,7 @@ class TrialCluster(RealCluster):
         self.books = Books()
         if self.has_class:
             for node in self.nodes.values():
-                node.environment["PYTHONPATH"] = str(Path(__file__).parent)
+                node.environment["PYTHONPATH"] = str(Path(__file__).parents[2])
 
     @contextlib.asynccontextmanager
     async def user(self, number: int = 0, *, in_session: bool = False) -> AsyncIterator[KeyUser | ClassUser]:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from registers import Registers, Unmet
-
 from raftkit_core.errors import CommandRejected, NotApplied, PreconditionFailed, RaftError
 from raftkit_core.types.kv import KeyValue, WriteResult
+from suites.faults.registers import Registers, Unmet
 
-CLASS = "import:registers:Registers"
+CLASS = "import:suites.faults.registers:Registers"
 
 
 class Books:

@@ -5,7 +5,7 @@ import pytest
 
 @pytest.fixture
 def broker_binary():
-    from redis_servers import BINARIES, NO_SERVER
+    from redis_storage.redis_servers import BINARIES, NO_SERVER
 
     if not BINARIES:
         pytest.skip(NO_SERVER)

@@ -10,7 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from test_docs_python import saved_files
+
+from repository.docs.test_docs_python import saved_files
 
 pytestmark = pytest.mark.frameworks
 

@@ -8,11 +8,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from example_shop import PAGE, Shop, installed, typed
 from waiting import until
 
 from raftkit_http import SyncClient
 from raftkit_http.client.links import DirectLink
+from suites.frameworks.example_shop import PAGE, Shop, installed, typed
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(300)]
 

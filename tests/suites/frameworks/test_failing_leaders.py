@@ -9,12 +9,12 @@ from contextlib import ExitStack
 
 import aiohttp
 import pytest
-from example_shop import PAGE, Shop
 from real_cluster import real_cluster
-from test_behind_a_balancer import blocks, on_loopback
 from waiting import eventually
 
 from raftkit_http import Client
+from suites.frameworks.example_shop import PAGE, Shop
+from suites.frameworks.test_behind_a_balancer import blocks, on_loopback
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(900)]
 

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from example_shop import EXAMPLES
 from waiting import until
 
 from raftkit_core.testing.ports import free_ports
 from raftkit_http import SyncClient
+from suites.frameworks.example_shop import EXAMPLES
 
 pytestmark = pytest.mark.frameworks
 

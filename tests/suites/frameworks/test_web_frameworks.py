@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from example_shop import PAGE, Shop, typed
 from waiting import until
+
+from suites.frameworks.example_shop import PAGE, Shop, typed
 
 pytestmark = pytest.mark.frameworks
 

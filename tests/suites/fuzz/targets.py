@@ -14,7 +14,6 @@ from unittest.mock import patch
 
 import msgspec
 from aiohttp.test_utils import make_mocked_request
-from mutate import Maker, packed, written
 
 from raftkit_cli.remote.key_files import BadItem, read_items
 from raftkit_core import Replicated, command
@@ -90,6 +89,7 @@ from raftkit_redis import codec
 from raftkit_redis.high_water_mark import SLOT_BYTES, Record
 from raftkit_redis.high_water_mark import _make_slot as encode_slot
 from raftkit_redis.high_water_mark import _read_slot as read_slot
+from suites.fuzz.mutate import Maker, packed, written
 
 ROOT = Path(__file__).resolve().parents[3]
 LEADER = LeaderId(3, "n1")

@@ -13,12 +13,12 @@ from random import Random
 
 import msgspec
 import pytest
-from mutate import made_by
 from seeding import seeds
-from targets import TARGETS, Target
 
 from raftkit_core.network import wire
 from raftkit_core.network.wire import REQUEST_TYPES
+from suites.fuzz.mutate import made_by
+from suites.fuzz.targets import TARGETS, Target
 
 ROOT = Path(__file__).resolve().parents[3]
 SHARE = 400

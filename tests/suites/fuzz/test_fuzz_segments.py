@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 import seeding
-from mutate import mutated, packed
 from segment_logs import files_in, held_in, make_small, put_back, store_in, write_sample
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
 from raftkit_core.storage.segments import manifest, store
+from suites.fuzz.mutate import mutated, packed
 
 pytestmark = pytest.mark.slow
 

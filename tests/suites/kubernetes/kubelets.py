@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from containers import RAFTKIT, USER, Container
-from control_plane import DEFAULT, ControlPlane
-from namespaces import Namespaces
+from suites.faults.containers import RAFTKIT, USER, Container
+from suites.faults.namespaces import Namespaces
+from suites.kubernetes.control_plane import DEFAULT, ControlPlane
 
 PODS = ["raftkit-0", "raftkit-1", "raftkit-2"]
 KUBECTL = """#!/bin/bash

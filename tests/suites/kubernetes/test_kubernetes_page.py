@@ -11,12 +11,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import containers
 import pytest
-from control_plane import DOCS, control_plane, why_not
-from kubelets import PODS, ContainerKubelet
-from namespaces import Namespaces
 from waiting import until
+
+from suites.faults import containers
+from suites.faults.namespaces import Namespaces
+from suites.kubernetes.control_plane import DOCS, control_plane, why_not
+from suites.kubernetes.kubelets import PODS, ContainerKubelet
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(900)]
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from control_plane import DOCS, ZONES, ControlPlane, control_plane, why_not
-from kubelets import PODS, Kubelet
 from waiting import until
+
+from suites.kubernetes.control_plane import DOCS, ZONES, ControlPlane, control_plane, why_not
+from suites.kubernetes.kubelets import PODS, Kubelet
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(600)]
 

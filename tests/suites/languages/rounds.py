@@ -28,7 +28,7 @@ def retried(operation, **arguments):
             if reply.parsed.error.code == "SESSION_EXPIRED":
                 raise SessionExpired
             assert reply.status_code >= 500, reply
-        time.sleep(0.2)
+        time.sleep(0.2)  # before the retry: an election may be under way
     raise TimeoutError(operation)
 
 

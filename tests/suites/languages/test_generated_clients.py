@@ -13,9 +13,9 @@ from urllib.request import Request, urlopen
 import catalogue
 import pytest
 from on_ports import OnPorts
-from stand_ins import wait_until
 
 from raftkit_core.admin.tokens import new_token, write_private
+from repository.docs.stand_ins import wait_until
 
 pytestmark = [pytest.mark.languages, pytest.mark.timeout(600)]
 HERE = Path(__file__).parent

@@ -45,6 +45,7 @@ class MeteredNode:
                 stdout=subprocess.PIPE,
                 stderr=log,
                 cwd=folder,
+                env=os.environ | {"PYTHONPATH": str(HERE.parents[1])},
             )
         self._proc = Path(f"/proc/{self._process.pid}")
 

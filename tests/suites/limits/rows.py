@@ -6,10 +6,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
-import stored_data as data
-from loaded_class import Model, OnEveryNode
-from sending import pack
-from stored_data import VALUE
 
 from raftkit_core import Config
 from raftkit_core.replicated.schema import encode_wrapped
@@ -18,6 +14,10 @@ from raftkit_core.types.kv import MAX_KEY_BYTES, MAX_TRANSACTION_COMMANDS, Put
 from raftkit_core.types.locks import MAX_NAME_CHARS, MAX_VALUE_BYTES
 from raftkit_http.protocol.schema import MAX_MEMBERS, MSGPACK_TYPE
 from raftkit_http.routes.websocket import MAX_IN_FRAME
+from suites.limits import stored_data as data
+from suites.limits.loaded_class import Model, OnEveryNode
+from suites.limits.sending import pack
+from suites.limits.stored_data import VALUE
 
 VALUES, OBJECTS = Config().max_request_values, Config().max_request_objects
 

@@ -1,12 +1,11 @@
 """Functions that fill a node up to its limits. Each returns the fields that requests need to name the data."""
 
-from sending import exchange, pack, post, websocket
-
 from raftkit_core.locks.state import MAX_LOCK_REQUESTS, MAX_SESSION_LOCK_REQUESTS
 from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_KEYS_AT_ONCE, Grant, PutRecord
 from raftkit_core.types.kv import MAX_KEY_BYTES
 from raftkit_core.types.locks import MAX_NAME_CHARS, MAX_VALUE_BYTES
 from raftkit_http.etcd.keys import MAX_RANGE_KEYS
+from suites.limits.sending import exchange, pack, post, websocket
 
 VALUE = "v" * 1_000_000
 HOUR_MS = 3_600_000

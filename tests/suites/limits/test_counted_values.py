@@ -10,10 +10,6 @@ import pytest
 from class_forms import both_forms
 from hypothesis import given
 from hypothesis import strategies as st
-from loaded_class import Model, OnEveryNode
-from rows import writes
-from sending import begin, pack, session, websocket
-from served_node import served
 
 from raftkit_cli.remote.key_files import BadItem, read_items
 from raftkit_core import Config
@@ -24,6 +20,10 @@ from raftkit_core.types.keys import If, KeyRange, Range
 from raftkit_core.types.kv import Put
 from raftkit_core.types.operations import Write
 from raftkit_http.api.decode import decode_json
+from suites.limits.loaded_class import Model, OnEveryNode
+from suites.limits.rows import writes
+from suites.limits.sending import begin, pack, session, websocket
+from suites.limits.served_node import served
 
 texts = st.text('a,[]{}"\\: \n', max_size=40)
 documents = st.recursive(

@@ -18,10 +18,7 @@ from typing import get_args, get_type_hints
 import aiohttp
 import msgspec
 import pytest
-from metered_node import BUDGET_MIB, MeteredNode
 from once_per_run import once_per_run
-from rows import FRAMES, ILLEGAL_SIZES, ROUTES, STREAMS, VALUES, Case, illegal_json, illegal_msgpack, writes
-from sending import FRAMINGS, begin, exchange, post, session
 from yarl import URL
 
 from raftkit_core import Config
@@ -31,6 +28,19 @@ from raftkit_http.protocol.schema import MSGPACK_TYPE
 from raftkit_http.routes.table import served_routes
 from raftkit_http.routes.websocket import Frame
 from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+from suites.limits.metered_node import BUDGET_MIB, MeteredNode
+from suites.limits.rows import (
+    FRAMES,
+    ILLEGAL_SIZES,
+    ROUTES,
+    STREAMS,
+    VALUES,
+    Case,
+    illegal_json,
+    illegal_msgpack,
+    writes,
+)
+from suites.limits.sending import FRAMINGS, begin, exchange, post, session
 
 STEP_SECONDS = 0.1
 STEP_FIELDS = 500_000
@@ -38,7 +48,7 @@ STEP_FIELDS = 500_000
 STEP_SECONDS_MAX = Config().election_timeout_min_ms / 1000 / 2
 """No processor excuses more than half the election timeout. Make the request cheaper instead."""
 REQUEST_MIB = 128
-CLASSES = ("import:loaded_class:Loaded", "import:loaded_class:OnEveryNode")
+CLASSES = ("import:suites.limits.loaded_class:Loaded", "import:suites.limits.loaded_class:OnEveryNode")
 KV_MACHINES = ("kv", "sqlite-kv", "redis-kv")
 REACHES_KEYS = re.compile("kv|write|read|transaction|range|/if|lease|watch|snapshot|v1/status")
 """The routes and frames whose cost depends on the key-value machine."""

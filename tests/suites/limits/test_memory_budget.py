@@ -4,12 +4,12 @@ import asyncio
 
 import msgspec
 import pytest
-from rows import etcd_prefix
-from sending import begin, post, session
-from served_node import served
 
 from raftkit_core.types.kv import Put
 from raftkit_http.api.deferred import ENCODE_PIECE_BYTES, Encoding, deferred, deferred_list
+from suites.limits.rows import etcd_prefix
+from suites.limits.sending import begin, post, session
+from suites.limits.served_node import served
 
 pytestmark = pytest.mark.slow
 

@@ -8,14 +8,14 @@ import threading
 import pydantic
 import pytest
 from class_forms import both_forms
-from loaded_class import Model
-from sending import begin, session
-from served_node import served
 
 from raftkit_core import ReadPolicy, Replicated, command, query
 from raftkit_core.types.keys import If, Range
 from raftkit_core.types.kv import Put
 from raftkit_http.server.connection import REQUESTS_PER_ITERATION, Arrivals
+from suites.limits.loaded_class import Model
+from suites.limits.sending import begin, session
+from suites.limits.served_node import served
 
 pytestmark = pytest.mark.slow
 

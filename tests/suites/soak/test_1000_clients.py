@@ -20,13 +20,13 @@ from typing import NamedTuple
 
 import aiohttp
 import pytest
-from many_clients import KEYS, VALUE
 from real_cluster import RealCluster, real_cluster
 
 from raftkit_core.kv.watch import RING_ENTRIES
 from raftkit_core.runtime.log_writer import TAIL_BYTES
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
+from suites.soak.many_clients import KEYS, VALUE
 
 MORE_MEMORY = 1.2
 

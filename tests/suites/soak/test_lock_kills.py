@@ -21,10 +21,10 @@ from signal import SIGCONT, SIGKILL, SIGSTOP, Signals
 import aiohttp
 import pytest
 from seeding import seeds
-from test_kills import digests_agree, local_cluster, raftkit
 from waiting import eventually
 
 from raftkit_http import Client
+from suites.soak.test_kills import digests_agree, local_cluster, raftkit
 
 pytestmark = pytest.mark.soak
 
