@@ -36,6 +36,7 @@ from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.founders import Founders
 from raftkit_core.services.host import PluginHost, Service, ServiceHost
 from raftkit_core.services.incidents import Incidents
 from raftkit_core.services.jobs import Jobs, checked
@@ -86,6 +87,7 @@ class Services(NamedTuple):
     locks: LockService
     edits: EditService
     announcer: Announcer
+    founders: Founders
     links: Links
     members: MembershipChanges
     confirmation: Confirmation
@@ -212,6 +214,7 @@ def build_services(
         locks=locks,
         edits=edits,
         announcer=announcer,
+        founders=Founders(core, peer, announcer.probe_quietly),
         links=links,
         members=members,
         confirmation=confirmation,

@@ -9,7 +9,7 @@ own. Features stand above the host, and those of one layer do not import each ot
 3. ``classes``
 4. ``divergence``, ``locks``, ``priorities``
 5. ``leader_faults``, ``damage``
-6. ``membership``, ``level_raising``, ``space``, ``leases``, ``client_address``, ``leader_link``
+6. ``membership``, ``level_raising``, ``space``, ``leases``, ``client_address``, ``leader_link``, ``founders``
 
 The host and its parts follow. Here, the modules of one layer may import each other:
 
