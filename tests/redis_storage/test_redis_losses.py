@@ -9,7 +9,7 @@ import pytest
 from in_folders import POLICY, damage_events, in_folders
 from waiting import eventually
 
-from raftkit_core.errors import StorageCorrupt
+from raftkit_core.errors import StorageCorrupt, StoreLostWrites
 from raftkit_core.services.damage import file_watch, leaving
 from raftkit_core.types.keys import KeyRange
 
@@ -59,6 +59,19 @@ async def test_a_snapshot_fails_if_its_saved_values_are_lost(server, tmp_path):
         with pytest.raises(StorageCorrupt):
             await anext(view)
         await view.aclose()
+
+
+async def test_a_flushed_state_does_not_advise_to_give_up_the_log(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(file_watch, "LOOK_SECONDS", 60)
+    async with in_folders(tmp_path, 1, state_machine=f"redis-kv://127.0.0.1:{server.port}") as cluster:
+        await cluster.write(5)
+        server.command("FLUSHDB")
+        with pytest.raises(StoreLostWrites) as raised:
+            await cluster.rafts["n1"].machine.measure_state_bytes()
+        assert "a start may rebuild the state" in raised.value.hint
+        await cluster.stop("n1")
+        await cluster.start("n1")
+        await cluster.has_all_keys("n1")
 
 
 async def test_a_state_without_keys_is_no_loss(server, tmp_path):

@@ -32,6 +32,11 @@ def test_a_result_without_a_key_is_true_and_warns(raftkit_node, call):
     assert warned[0].filename == __file__
 
 
+def test_a_key_that_is_not_text_is_not_just_missing(raftkit_node):
+    with pytest.raises(RaftError, match="key must be str, not NoneType"):
+        raftkit_node.kv_get(None)
+
+
 def test_only_bases_that_declare_an_attribute_independently_warn():
     class Other(Replicated, run_on="leader"):
         value: int

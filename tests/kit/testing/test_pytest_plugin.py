@@ -46,6 +46,20 @@ def test_the_list_of_what_was_not_shown_can_be_turned_off(pytester):
     assert "not shown" not in _run(pytester, "-k", "test_l7", "-o", "raftkit_not_shown=false").stdout.str()
 
 
+@pytest.mark.parametrize(("seconds", "is_told"), [(0, True), (600, False)])
+def test_a_long_simulation_says_so_past_the_capture(pytester, seconds, is_told):
+    pytester.makepyfile(f"""
+        from raftkit_core.testing import pytest_plugin
+        pytest_plugin._LONG_RUN_SECONDS = {seconds}
+
+        async def test_waits(raftkit_cluster):
+            await raftkit_cluster.kv_put("a", b"1")
+    """)
+    result = pytester.runpytest_subprocess()
+    result.assert_outcomes(passed=1)
+    assert ("test_waits has been simulating" in result.stderr.str()) is is_told
+
+
 def test_a_case_that_fails_quotes_its_clause(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(KIT.replace("return lambda: MemoryLogStorage(disk)", "return lambda: Wrong(disk)") + WRONG)
     result = _run(pytester, "-k", "cancelled_read or test_l4")
