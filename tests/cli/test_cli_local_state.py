@@ -273,6 +273,23 @@ def test_a_plain_down_leaves_its_folder_as_the_default_until_another_cluster_sta
 
 
 @pytest.mark.process
+def test_a_start_that_times_out_says_that_commands_have_not_switched(raftkit: Any) -> None:
+    words = ["local", "up", "--nodes", "1", "--base-port", str(free_ports(1)[0])]
+
+    def time_out(*_, **__):
+        raise CliError("NO_LEADER", "no leader serves", hint="wait")
+
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("raftkit_cli.subcommands.local.wait_until_served", time_out)
+            assert "Commands switch to this cluster only when" in raftkit(*words, endpoint=None).stderr
+        assert raftkit(*words, endpoint=None).exit_code == 0
+        assert raftkit("kv", "put", "a", "1", endpoint=None).exit_code == 0
+    finally:
+        raftkit("local", "down", endpoint=None)
+
+
+@pytest.mark.process
 def test_only_a_named_file_gives_settings_and_they_are_remembered(raftkit: Any) -> None:
     def run(line):
         return raftkit(*line.split(), endpoint=None)
