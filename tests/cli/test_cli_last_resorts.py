@@ -25,14 +25,18 @@ def rejoin(cluster: RealCluster, node: str, *words: str) -> None:
     soon(lambda: cluster.at("n1", "member", "rejoin", node, *words, "--yes"), f"{node} to rejoin")
 
 
-def leader_of(cluster: RealCluster) -> str:
-    return soon(lambda: cluster.at("n1", "leader", "show")["leader"], "a leader")
+def leader_of(cluster: RealCluster, asked: str = "n1") -> str:
+    return soon(lambda: cluster.at(asked, "leader", "show")["leader"], "a leader")
+
+
+def in_default_folders(folder: Path, machine: str = "kv") -> RealCluster:
+    """Commands find the data of these nodes by ``--id`` alone."""
+    return RealCluster(folder, machine=machine, folders={node: folder / "raftkit-data" / node for node in NODES})
 
 
 @pytest.fixture(params=["kv", "sqlite-kv:kv.db"])
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RealCluster]:
-    defaults = {node: tmp_path / "raftkit-data" / node for node in NODES}
-    with RealCluster(tmp_path, machine=request.param, folders=defaults) as cluster:
+    with in_default_folders(tmp_path, request.param) as cluster:
         yield cluster
 
 
