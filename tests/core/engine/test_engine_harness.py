@@ -18,6 +18,7 @@ SEEDS_PER_TEST = 10
 
 @pytest.mark.claim("api-defensive-6")
 @pytest.mark.parametrize("first", range(0, 30, SEEDS_PER_TEST))
+@pytest.mark.thorough(unless="^0$")
 def test_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
         report = run_seed(seed)
@@ -41,6 +42,7 @@ def test_a_seed_that_once_failed_passes(seed: int, profile: str) -> None:
 
 
 @pytest.mark.parametrize("profile", ENGINE_PROFILES)
+@pytest.mark.thorough(keep_one_in=3)
 def test_every_simulation_profile_runs_operations_without_a_violation(profile: str) -> None:
     reports = [run_seed(seed, profile, seconds=5.0) for seed in range(3)]
     assert all(report.violation is None for report in reports)

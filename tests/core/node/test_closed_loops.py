@@ -102,6 +102,7 @@ def output_of(program, *arguments, folder):
 
 
 @on("segments", *DURABLE)
+@pytest.mark.thorough(only="kv|scaffold|sql")
 def test_a_busy_cluster_starts_again_with_all_acknowledged_writes(adapters, tmp_path):
     # A takeover would hide a Redis store that was not released.
     stores = [url.replace("takeover=true", "takeover=false") for url in (adapters.storage(), adapters.machine())]

@@ -24,6 +24,7 @@ def test_a_wrong_state_that_reaches_most_voters_unnoticed_just_after_the_faults_
     assert run_seed(42000021, "soundness").violation is None
 
 
+@pytest.mark.thorough
 def test_a_write_may_fail_before_the_leader_has_announced_the_commit_of_the_entry_that_replaced_it() -> None:
     assert run_seed(145250191, seconds=60.0).violation is None
 

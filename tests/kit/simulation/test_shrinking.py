@@ -117,6 +117,7 @@ def test_parallel_runs_give_the_same_result() -> None:
         ("runtime", "answered-when-appended"),
     ],
 )
+@pytest.mark.thorough(keep_one_in=2)
 def test_real_failures_shrink_in_few_runs_and_still_need_the_planted_bug(ring: str, mutant: str) -> None:
     profile, seconds = load()[mutant].profile, HARNESSES[ring].seconds
     seed = finding_seed(ring, mutant, profile, seconds)

@@ -247,6 +247,7 @@ def test_a_client_does_not_return_to_a_near_node_that_is_not_ready(far):
 
 @pytest.mark.parametrize("nodes", [NODES, ["n1"]], ids=["three endpoints", "one"])
 @pytest.mark.parametrize("call", ["list", "get", "gets", "get over a WebSocket", "write in a frame", "write by POST"])
+@pytest.mark.thorough(keep_one_in=3)
 def test_a_transfer_that_needs_most_of_the_timeout_is_made_once(far, call, nodes, monkeypatch):
     size = 200_000 if "frame" in call else 900_000
     if "WebSocket" in call:
@@ -291,6 +292,7 @@ def test_a_download_that_stops_is_given_up_after_its_share(far, call):
 
 @pytest.mark.parametrize("fault", ["none", "reset", "silence"])
 @pytest.mark.parametrize("round_trip", [0.02, 0.4])
+@pytest.mark.thorough(only="0.02")
 def test_a_write_whose_retries_are_armed_late_ends_as_if_they_were_armed_at_once(far, round_trip, fault, monkeypatch):
     async def write(world):
         async with world.client("app", *NODES, retry_writes=True) as client:

@@ -189,5 +189,6 @@ def test_each_planted_fault_has_seeds_whose_plans_can_find_it():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [776642361, 560867125, 750824112])
+@pytest.mark.thorough(unless="776642361")
 def test_a_write_that_a_deploy_has_held_up_is_repeated_until_its_deadline(seed):
     assert judge(play(LeaderPlan(seed)))[0] == {}
