@@ -57,22 +57,22 @@ async def scans(pace: Pace) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         previous = previous_release(Path(folder))
         for kind in KINDS:
-            times = []
-            for turn in range(pace.runs):
-                order = -1 if turn % 2 else 1
-                times.append(
-                    [await _scan(kind, orders, **each) for each in ({}, {"environment": previous})[::order]][::order]
-                )
+            times = [await _scans(kind, orders, previous, -1 if turn % 2 else 1) for turn in range(pace.runs)]
             what = f"a query scans {orders:,} {kind}"
             rows.append(figure(what, "ms of CPU time", *(new for new, _ in times)))
             rows.append(figure(what, f"times the rate of {VERSION}", *(old / new for new, old in times)))
     return rows
 
 
-async def _scan(kind: str, orders: int, **options: dict[str, str]) -> float:
-    """A process of its own for each turn, because one is often a few percent faster than the next."""
-    async with shop_nodes(kind, orders, count=1, **options) as (node,):
-        return statistics.median([await node.ask("scan") for _ in range(3)])
+async def _scans(kind: str, orders: int, previous: dict[str, str], order: int) -> list[float]:
+    """The times of this release and of the previous one. Each turn has new processes, because one is often a few
+    percent faster than the next. Their scans alternate, because the machine changes its speed within seconds."""
+    async with (
+        shop_nodes(kind, orders, count=1) as (new,),
+        shop_nodes(kind, orders, count=1, environment=previous) as (old,),
+    ):
+        pairs = [[await node.ask("scan") for node in (new, old)[::order]][::order] for _ in range(7)]
+    return [statistics.median(times) for times in zip(*pairs, strict=True)]
 
 
 async def growth(pace: Pace) -> list[Row]:
