@@ -15,7 +15,7 @@ from on_ports import command, on_ports
 
 from raftkit_cli.remote.member_changes import MemberChanges
 from raftkit_core import Config, errors
-from raftkit_core.config_file import load_node_file
+from raftkit_core.config_file import NODE_KEYS_OF_CONFIG, load_node_file
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.security import Security
 from raftkit_http.protocol.tls import TlsContexts
@@ -85,7 +85,9 @@ def test_parallel_runs_of_certs_dev_make_one_ca():
 
 @pytest.mark.process
 def test_local_up_takes_every_setting_and_forgets_those_that_fail(raftkit, tmp_path):
-    settings = {name: value for name, value in asdict(Config()).items() if value is not None and name != "cluster"}
+    settings = {
+        name: value for name, value in asdict(Config()).items() if value is not None and name not in NODE_KEYS_OF_CONFIG
+    }
     settings["snapshot_policy"] = "logs:5432"
     Path("all.toml").write_text(
         "[raft]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
