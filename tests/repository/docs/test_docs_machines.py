@@ -129,7 +129,8 @@ def test_with_redis_a_nodes_data_is_replaced_and_a_lost_majority_recovered(tmp_p
 
             stop = "systemctl stop raftkit"
             report = f"raftkit recover raftkit.toml --json > {machines.admin}/n1.json"
-            machines.read(typed("n1", stop, report) + typed("", "raftkit kv put newest 1") + typed("n2", stop))
+            machines.read(typed("n1", stop) + typed("", "raftkit kv put newest 1") + typed("n2", stop))
+            machines.read(typed("n1", report))
             machines.read(typed("", 'test "$(raftkit recover --choose n1.json)" = n3'))
             machines.read(LOST_MAJORITY.replace("on n4", "on n3"))
             machines.read(typed("", "raftkit --timeout 30s kv get newest"))

@@ -89,19 +89,19 @@ class Peers:
         return next((each for each in _responses(answer) if each.node_id == self._id), None)
 
     async def find_leader(self, seeds: Sequence[str], known: Sequence[str]) -> str | None:
-        """A leader steps down without a quorum. Peers that have just lost this node get the time for an election."""
+        """The last answers decide. By then a leader that has just lost its quorum has stepped down, and peers that have
+        just lost this node have elected another."""
         now = asyncio.get_running_loop().time
         deadline = now() + min(3 * self._timeout, ELECTION_SECONDS_MAX)
         me = self._identity(None)
+        leader = None
         while True:
             answer = await ask_for_quorum(self._network, seeds, known, me, SILENT_PEER_SECONDS / 3, commits=False)
             members = [each for each in _responses(answer) if each.cluster_id and each.refusal is None]
-            is_last = not members or now() >= deadline
-            for each in members:
-                if each.leader == each.node_id or (is_last and each.leader is not None):
-                    return each.leader
-            if is_last:
-                return None
+            if members:
+                leader = next((each.leader for each in members if each.leader is not None), None)
+            if not members or now() >= deadline:
+                return leader
             await asyncio.sleep(ASK_AGAIN_SECONDS)
 
     async def confirm_quorum(
