@@ -75,9 +75,9 @@ async def _(self: MemoryState, after: int, limit: int) -> Sequence[Lease]:
 
 @mutant("snapshot-detaches-keys", "safety", "runtime", profile="leases")
 @around(MemoryState, "extend")
-def _(original: Original[None], self: MemoryState, items: Iterable[Lease | KeyRecord]) -> None:
+def _(original: Original[None], self: MemoryState, items: Iterable[Lease | KeyRecord], size_bytes: int) -> None:
     """After a restore, the end of a lease leaves its keys."""
-    original(self, (replace(each, lease=0) if isinstance(each, KeyRecord) else each for each in items))
+    original(self, (replace(each, lease=0) if isinstance(each, KeyRecord) else each for each in items), size_bytes)
 
 
 @mutant("refused-if-keeps-changes", "safety", "runtime", profile="leases")
