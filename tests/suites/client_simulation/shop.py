@@ -112,18 +112,21 @@ def shop_of(release):
         if types >= 3:
             added3: set[int]
 
+        @command
+        def place_with_label(self, entry: str, label: Label, padding: int = 0) -> receipt_type:
+            """Apart from ``place``, because a call with a record among its parameters is sent in another form."""
+            return place(self, entry, padding)
+
         if body < 2:
 
             @command
-            def place(self, entry: str, padding: int = 0, label: Label | None = None) -> receipt_type:
+            def place(self, entry: str, padding: int = 0) -> receipt_type:
                 return place(self, entry, padding)
 
         else:
 
             @command
-            def place(
-                self, entry: str, padding: int = 0, label: Label | None = None, extra: int = body
-            ) -> receipt_type:
+            def place(self, entry: str, padding: int = 0, extra: int = body) -> receipt_type:
                 return place(self, entry, padding + extra)
 
         @command

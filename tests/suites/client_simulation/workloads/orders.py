@@ -22,7 +22,7 @@ async def place(user, session=None, padding=0, client=None, **details):
     async def placing():
         try:
             if user.random.random() < 0.4:
-                return SimpleNamespace(**await call_with_label(client, session, "place", arguments))
+                return SimpleNamespace(**await call_with_label(client, session, "place_with_label", arguments))
             if session:
                 return await shop(user, session, timeout=SESSION_TIMEOUT).place(**arguments)
             return await shop(user, client).place(**arguments)
