@@ -231,7 +231,7 @@ class RealCluster:
         async with self.client() as client:
             with contextlib.suppress(RaftError):
                 await client.transfer_leader(to)
-        self.counts["hand-over"] += 1
+        self.counts["leadership transfer"] += 1
 
     def repair(self) -> None:
         """Make all nodes run again."""
