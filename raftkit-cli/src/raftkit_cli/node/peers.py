@@ -89,10 +89,11 @@ class Peers:
         return next((each for each in _responses(answer) if each.node_id == self._id), None)
 
     async def find_leader(self, seeds: Sequence[str], known: Sequence[str]) -> str | None:
-        """The last answers decide. By then a leader that has just lost its quorum has stepped down, and peers that have
-        just lost this node have elected another."""
+        """A leader counts once it would have stepped down without a quorum. That there is none counts once the peers
+        have had the time to elect one."""
         now = asyncio.get_running_loop().time
-        deadline = now() + min(3 * self._timeout, ELECTION_SECONDS_MAX)
+        election = min(3 * self._timeout, ELECTION_SECONDS_MAX)
+        began = last_led = now()
         me = self._identity(None)
         leader = None
         while True:
@@ -100,7 +101,9 @@ class Peers:
             members = [each for each in _responses(answer) if each.cluster_id and each.refusal is None]
             if members:
                 leader = next((each.leader for each in members if each.leader is not None), None)
-            if not members or now() >= deadline:
+            if leader is not None:
+                last_led = now()
+            if not members or now() >= (last_led if leader is None else began) + election:
                 return leader
             await asyncio.sleep(ASK_AGAIN_SECONDS)
 
