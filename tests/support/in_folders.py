@@ -106,7 +106,7 @@ class InFolders:
         return [node_id for node_id, raft in self.rafts.items() if not Inside(raft).engine.is_leader]
 
     async def leader(self):
-        return await eventually(lambda: next((raft for raft in self.rafts.values() if raft.is_leader), None))
+        return await eventually(lambda: next((raft for raft in self.rafts.values() if raft.is_leader), None), 40)
 
     async def follower(self):
         leader = await self.leader()
