@@ -158,6 +158,8 @@ def test_results_survive_encoding_and_decoding() -> None:
         Delete(""),
         CompareAndSet("", None, b""),
         Put("k", b"v", if_revision=-1),
+        Put("k", b"v", if_revision="1"),
+        Delete("k", if_revision="1"),
         Put("\ud800", b"v"),
         Put("k", "text"),  # type: ignore[arg-type]
         Get("k"),
