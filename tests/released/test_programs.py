@@ -16,7 +16,7 @@ from old_version import releases_since
 from write_programs import export_docs, write_programs
 
 from raftkit_core.testing.ports import free_ports
-from repository.docs.page_programs import run_as_described
+from repository.docs.page_programs import install_pytest_asyncio, run_as_described
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
@@ -78,6 +78,9 @@ def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Pa
     program = (place / name).read_text()
     if warning := RIGHT_WARNINGS.get((release, name)):
         program += f"\nimport pytest\npytestmark = pytest.mark.filterwarnings('default:{warning}')\n"
+    if "import pytest_asyncio" in program:
+        install_pytest_asyncio(place)
+        (place / "pytest.ini").write_text("[pytest]\nasyncio_default_fixture_loop_scope = function\n")  # or it warns
     run_as_described(program, place)
 
 

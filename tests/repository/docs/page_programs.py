@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from raftkit_core.testing.ports import free_ports
 
@@ -19,6 +22,14 @@ def with_free_ports(program: str) -> str:
     used = sorted(set(ADDRESS.findall(program)))
     free = dict(zip(used, free_ports(len(used)), strict=True))
     return ADDRESS.sub(lambda found: f"127.0.0.1:{free[found[1]]}", program)
+
+
+def install_pytest_asyncio(folder: Path) -> None:
+    """It is not installed in the environment, where it would affect every pytest run."""
+    if shutil.which("uv") is None:
+        pytest.skip("needs uv on PATH")
+    installing = ["uv", "pip", "install", "--quiet", "--no-deps", "--target", folder, "pytest-asyncio==1.5.0"]
+    subprocess.run(installing, check=True, timeout=LIMIT_SECONDS)
 
 
 def command(program: str, folder: Path, *arguments: str) -> tuple[list[str], dict[str, Any]]:

@@ -4,13 +4,13 @@ tests."""
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from repository.docs.page_programs import install_pytest_asyncio
 from repository.docs.test_docs_python import saved_files
 
 pytestmark = pytest.mark.frameworks
@@ -43,12 +43,8 @@ async def test_theirs():
 
 @pytest.fixture(scope="module")
 def plugins(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with pytest-asyncio. It is not installed in the environment, where it would affect every pytest run."""
-    if shutil.which("uv") is None:
-        pytest.skip("needs uv on PATH")
     folder = tmp_path_factory.mktemp("plugins")
-    installing = ["uv", "pip", "install", "--quiet", "--no-deps", "--target", folder, "pytest-asyncio==1.5.0"]
-    subprocess.run(installing, check=True)
+    install_pytest_asyncio(folder)
     return folder
 
 
