@@ -29,9 +29,15 @@ def is_blocking(kind):
     return issubclass(CONNECTIONS[kind], SyncRaft | SyncClient)
 
 
+def _marks(kind):
+    if CONNECTIONS[kind] is FixtureCluster:
+        return [pytest.mark.virtual_time]  # whatever --loop says
+    return [pytest.mark.real_io] if is_blocking(kind) else []
+
+
 def each_connection(*kinds):
     """For tests in ``tests/http``, where the async connections run in virtual time."""
-    chosen = [pytest.param(kind, marks=[pytest.mark.real_io] * is_blocking(kind)) for kind in kinds or CONNECTIONS]
+    chosen = [pytest.param(kind, marks=_marks(kind)) for kind in kinds or CONNECTIONS]
     return pytest.mark.parametrize("kind", chosen)
 
 
