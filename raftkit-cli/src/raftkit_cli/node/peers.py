@@ -89,8 +89,8 @@ class Peers:
         return next((each for each in _responses(answer) if each.node_id == self._id), None)
 
     async def find_leader(self, seeds: Sequence[str], known: Sequence[str]) -> str | None:
-        """A leader counts once it would have stepped down without a quorum. That there is none counts once the peers
-        have had the time to elect one."""
+        """Return the peers' leader, or None. Wait long enough for a leader without a quorum to step down, and for peers
+        without a leader to elect one."""
         now = asyncio.get_running_loop().time
         election = min(3 * self._timeout, ELECTION_SECONDS_MAX)
         began = last_led = now()
