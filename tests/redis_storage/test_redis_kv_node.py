@@ -30,11 +30,12 @@ async def test_a_node_restarts_on_its_log_and_its_state_in_redis(redis_server: A
             state_machine=f"redis-kv://{place}",
             network=f"memory:{prefix}",
             data_dir=tmp_path,
-            config=Config(),
+            config=Config(enable_elect=not start),  # An election adds an entry, so it waits for the status.
         ) as raft:
             if start:
                 before = await raft.status(digest=True)
                 seen.append((before.applied, before.digest))
+                raft.trigger().elect()
             else:
                 await raft.initialize({"n1": Node(f"memory:{prefix}/n1")})
             await raft.wait(20).metrics(_leads, "to lead")
