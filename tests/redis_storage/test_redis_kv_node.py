@@ -30,7 +30,7 @@ async def test_a_node_restarts_on_its_log_and_its_state_in_redis(redis_server: A
             state_machine=f"redis-kv://{place}",
             network=f"memory:{prefix}",
             data_dir=tmp_path,
-            config=Config(enable_elect=not start),  # An election adds an entry, so it waits for the status.
+            config=Config(enable_elect=not start),  # Read the status before an election adds an entry.
         ) as raft:
             if start:
                 before = await raft.status(digest=True)
