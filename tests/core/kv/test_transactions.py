@@ -149,9 +149,9 @@ def test_the_format_of_a_transaction_is_fixed() -> None:
         ([*LARGEST.commands, Delete("a")], "has 129 commands, 1 to 128"),
         ([*BOTH, Delete("b")], "2 commands for the key 'b'"),
         ([Delete("ü" * 2049)], "4098 bytes"),
-        ([Delete("")], "length >= 1"),
-        ([Put("a", "text")], "Expected `bytes`"),
-        ([Transaction(BOTH)], "Invalid value 'transaction'"),
+        ([Delete("")], "Delete: key must be a str that is not empty"),
+        ([Put("a", "text")], "Put: value must be bytes, not 'text'"),
+        ([Transaction(BOTH)], "commands must be a list of Put, Delete, CompareAndSet"),
         (Put("a", b"1"), "a list of commands, not Put"),
     ],
 )

@@ -22,6 +22,7 @@ from raftkit_core.types.keys import (
     Lease,
     Range,
 )
+from raftkit_core.types.kv import KvCommand, Transaction
 
 Query = TypeVar("Query", bound=msgspec.Struct)
 
@@ -39,6 +40,13 @@ _WANTED = {
     "after": "a whole number from 0",
 }
 """What a field must be, by its name."""
+_ITEM_TYPES = {
+    "commands": get_args(KvCommand),
+    "compares": (Compare,),
+    "then": get_args(IfOperation),
+    "otherwise": get_args(IfOperation),
+}
+"""What each list of a :class:`Transaction` or an :class:`If` may contain."""
 
 
 def lease_id(lease: int | Lease) -> int:
@@ -82,7 +90,7 @@ def check_selections(request: object, refusal: type[RaftError]) -> None:
 def name_wrong_field(request: msgspec.Struct, refusal: type[RaftError], depth: int = 1) -> None:
     """Raise ``refusal`` for the first field of ``request`` that does not have its declared type. This is slow, and
     only meant to explain why ``request`` could not be encoded or decoded."""
-    if isinstance(request, If):
+    if isinstance(request, If | Transaction):
         _name_wrong_item(request, refusal, depth)
         return
     for field in msgspec.structs.fields(request):
@@ -92,12 +100,11 @@ def name_wrong_field(request: msgspec.Struct, refusal: type[RaftError], depth: i
             raise _wrong(request, field.name, _wanted(field), refusal) from None
 
 
-def _name_wrong_item(request: If, refusal: type[RaftError], depth: int) -> None:
+def _name_wrong_item(request: If | Transaction, refusal: type[RaftError], depth: int) -> None:
     if depth > MAX_IF_DEPTH:
         raise refusal(f"at most {MAX_IF_DEPTH} If may be nested in each other")
-    operations = get_args(IfOperation)
-    for name, kinds in (("compares", (Compare,)), ("then", operations), ("otherwise", operations)):
-        items = getattr(request, name)
+    for name, kinds in _ITEM_TYPES.items():
+        items = getattr(request, name, ())
         if not isinstance(items, list | tuple) or not all(isinstance(item, kinds) for item in items):
             raise _wrong(request, name, f"a list of {', '.join(kind.__name__ for kind in kinds)}", refusal)
         for item in items:
