@@ -12,7 +12,7 @@ import pytest
 from systems import has_mode
 
 from raftkit_cli.node import cert_files
-from raftkit_core.admin.tokens import read_tokens
+from raftkit_core.admin.tokens import new_token, read_tokens
 from raftkit_core.plugins.url import holds_secret
 
 
@@ -135,6 +135,19 @@ def test_an_existing_file_is_never_overwritten_by_a_token(raftkit: Any, here: Pa
     assert "there already" in raftkit.json("token", "new", "ops", "--role", "read", code=9)["error"]["message"]
     assert (here / "ops.token").read_text() == "mine"
     assert not (here / "tokens").exists()
+
+
+def test_the_hint_after_an_interrupted_token_new_leads_to_a_valid_token(raftkit, here):
+    new_token(here / "tokens", "ops", "admin")  # the hash is written, and the secret is not
+    before = (here / "tokens").read_bytes()
+    error = raftkit.json("token", "new", "ops", "--role", "admin", code=9)["error"]
+    assert error["message"] == "tokens: the token 'ops' exists already"
+    assert "raftkit token rotate ops" in error["hint"]
+    assert "if nobody has its secret: raftkit token revoke ops" in error["hint"]
+    assert (here / "tokens").read_bytes() == before
+    raftkit.json("token", "revoke", "ops")
+    raftkit.json("token", "new", "ops", "--role", "admin")
+    assert read_tokens(here / "tokens").find((here / "ops.token").read_text().strip()).name == "ops"
 
 
 def test_the_tokens_file_of_the_configuration_is_the_default(raftkit: Any, here: Path) -> None:

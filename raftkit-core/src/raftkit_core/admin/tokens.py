@@ -271,10 +271,13 @@ def new_token(
     except ValueError as error:
         raise ConfigError(f"the token {name} cannot be made: {error}") from None
     with changing(path):
-        before = ""
-        if path.exists():
-            before = _read(path)
-            parse_tokens(before, origin=str(path))
+        before = _read(path) if path.exists() else ""
+        if any(token.name == name for token in parse_tokens(before, origin=str(path)).tokens):
+            raise ConfigError(
+                f"{path}: the token {name!r} exists already",
+                hint=f"to replace its secret: raftkit token rotate {name}; if nobody has its secret:"
+                f" raftkit token revoke {name}, then run this command again",
+            )
         text = before + ("" if not before or before.endswith("\n") else "\n") + line + "\n"
         parse_tokens(text, origin=str(path))
         _write(path, text)
