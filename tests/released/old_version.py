@@ -32,6 +32,7 @@ RELEASES = {
     "0.1.18": "dbd1badef2640e110e568fed47f304f6f4cbc3e9",
     "0.1.19": "db392f052b55f301d880b86d7c9853cb558528b7",
     "0.1.20": "d77f915293e3f80d29a5b26e51c43c98b9e9bb49",
+    "0.1.21": "bfa5a5a0be848543e40f52cb3eb1fdfd571f9507",
 }
 """Today's nodes must open what these commits stored, and share a cluster with their nodes."""
 NEWEST = list(RELEASES)[-1]

@@ -1,7 +1,6 @@
 """Today's client reads the export and the feed of a released node, and today's node continues at a released cursor.
 ``write_exports.py`` and ``write_stores_on_segments.py`` have recorded them."""
 
-import json
 from contextlib import asynccontextmanager
 from urllib.parse import unquote_to_bytes
 
@@ -9,10 +8,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from every_type import OnLeader
+from golden_files import recorded
 from old_version import releases_since
 from recorded_rows import read_export, read_feed
 from write_exports import KINDS
-from write_formats import GOLDEN
 from write_stores_on_segments import unpack
 from write_stores_with_leases import running
 from yarl import URL
@@ -42,10 +41,6 @@ def without_defaults(data):
 def as_in(release, rows):
     """Return today's ``rows`` with the fields that ``release`` has shown."""
     return without_defaults(rows) if release == "0.1.16" else rows
-
-
-def recorded(release, name):
-    return json.loads((GOLDEN / release / f"{name}.json").read_text())
 
 
 @asynccontextmanager

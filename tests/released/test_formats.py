@@ -8,11 +8,12 @@ import json
 from pathlib import Path
 from urllib.parse import unquote, unquote_to_bytes
 
+import golden_files
 import msgspec
 import pytest
 from msgspec import inspect
 from old_version import NEWEST, releases_since
-from write_formats import GOLDEN, RULES, apply, descriptions, formats, new_machine, text, values
+from write_formats import RULES, apply, descriptions, formats, new_machine, text, values
 
 import raftkit_core
 from raftkit_core.replicated.encoding import datatypes
@@ -27,7 +28,7 @@ each_release = pytest.mark.parametrize("release", releases_since("0.1.15"))
 
 
 def recorded(release, name):
-    return json.loads((GOLDEN / release / f"class-{name}.json").read_text())
+    return golden_files.recorded(release, f"class-{name}")
 
 
 ADDED_FIELDS = {"method", "date", "deque_lengths"}
@@ -151,6 +152,6 @@ def test_the_sample_has_every_stored_phrase():
     sources = [path.read_text() for path in Path(raftkit_core.__file__).parent.rglob("*.py")]
     texts = {each.value for source in sources if MARK in source for each in marked_texts(source)}
     phrases = {text for text in texts if " " in text or text.startswith("<")}
-    sample = unquote("".join(path.read_text() for path in (GOLDEN / NEWEST).glob("class-*.json")))
+    sample = unquote("".join(json.dumps(recorded(NEWEST, name)) for name in (*RULES, "descriptions")))
     assert "a type" in phrases
     assert {phrase for phrase in phrases if phrase not in sample} == set()

@@ -2,14 +2,13 @@
 them."""
 
 import asyncio
-import json
 from urllib.parse import unquote_to_bytes
 
 import pytest
 from direct_connections import direct_connection
+from golden_files import recorded
 from msgspec.msgpack import decode
 from old_version import releases_since
-from write_formats import GOLDEN
 from write_frames import HEADERS, NAMES, serving
 
 pytestmark = pytest.mark.slow
@@ -37,7 +36,7 @@ def assert_kept(released, today):
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("release", releases_since("0.1.15"))
 async def test_released_requests_get_the_released_responses(release, name, tmp_path):
-    exchanges = json.loads((GOLDEN / release / "direct-frames.json").read_text())[name]
+    exchanges = recorded(release, "direct-frames")[name]
     async with serving(release, name, tmp_path) as (url, _), direct_connection(url, HEADERS) as connection:
         for request, response in exchanges:
             await connection.send(unquote_to_bytes(request))

@@ -8,14 +8,13 @@ Run it from ``tests/released`` with the Python of the release, which needs pytes
 """
 
 import asyncio
-import json
 from contextlib import suppress
-from importlib.metadata import version
 
 import aiohttp
+import golden_files
 from every_type import CALLS, OnLeader, Refused
 from recorded_rows import read_export, read_feed
-from write_formats import GOLDEN, text
+from write_formats import text
 
 from raftkit_core import Node, open_raft
 from raftkit_core.testing.ports import free_urls
@@ -50,7 +49,6 @@ async def record():
 
 
 if __name__ == "__main__":
-    folder = GOLDEN / version("raftkit-core")
     files = asyncio.run(record())
     for name, content in files.items():
-        (folder / f"{name}.json").write_text(json.dumps(content, indent=1) + "\n")
+        golden_files.record(name, content)

@@ -7,11 +7,9 @@ Run it from ``tests/released`` with the Python of the release, which needs pytes
 """
 
 import asyncio
-import json
-from importlib.metadata import version
-from pathlib import Path
 from urllib.parse import quote
 
+import golden_files
 import msgspec
 from every_type import CALLS, HOUR, NOON, OnEveryNode, OnLeader
 from raftkit_core.replicated.timers import Fire
@@ -23,7 +21,6 @@ from raftkit_core.state_machine.interface import AppliedEntry
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.testing.conformance.machine_case import MadeBatch, chunks_of, log_id
 
-GOLDEN = Path(__file__).with_name("golden")
 RULES = {
     "on-leader": (OnLeader, 5),
     "level-5": (OnEveryNode, 5),
@@ -126,8 +123,6 @@ def descriptions():
 
 
 if __name__ == "__main__":
-    folder = GOLDEN / version("raftkit-core")
-    folder.mkdir(exist_ok=True)
     files = {"descriptions": descriptions()} | {rules: asyncio.run(formats(rules)) for rules in RULES}
     for name, content in files.items():
-        (folder / f"class-{name}.json").write_text(json.dumps(content, indent=1) + "\n")
+        golden_files.record(f"class-{name}", content)

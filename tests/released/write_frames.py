@@ -7,16 +7,16 @@ Run it from ``tests/released`` with the Python of the release, which needs pytes
 """
 
 import asyncio
-import json
 import tempfile
 from contextlib import asynccontextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
 
+import golden_files
 import msgspec
 from direct_connections import direct_connection
 from every_type import CALLS, OnLeader, Refused
-from write_formats import GOLDEN, text
+from write_formats import text
 from write_stores import STORES
 from write_stores_on_segments import unpack
 from write_stores_with_leases import CONFIG
@@ -104,4 +104,4 @@ if __name__ == "__main__":
     installed = version("raftkit-core")
     with tempfile.TemporaryDirectory() as folder:
         found = {name: asyncio.run(record(installed, name, Path(folder))) for name in NAMES}
-    (GOLDEN / installed / "direct-frames.json").write_text(json.dumps(found, indent=1) + "\n")
+    golden_files.record("direct-frames", found)
