@@ -6,7 +6,6 @@ import re
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
-from importlib.metadata import version
 from itertools import groupby
 
 from benchmarks.cases.beside_etcd import ALONE, BLOCKING, MANY_CALLERS, MANY_CLIENTS, NATIVE, PYTHON, RAFTKIT
@@ -44,16 +43,10 @@ def _rate(theirs: Line, ours: Line) -> str:
 
 
 def _conditions(*cases: str) -> str:
-    """The programs, machine and date of these cases, once for each run that measured some of them.
-
-    The manual names no earlier release. It says that a run is older, and ``results.md`` has its version.
-    """
+    """The programs, machine and date of these cases, once for each run that measured some of them."""
     runs = defaultdict(list)
     for case in cases:
-        text = re.sub(
-            rf"^raftkit (?!{re.escape(version('raftkit-core'))} )\S+", "An earlier release", read()[case].conditions
-        )
-        runs[text].append(f"`{case}`")
+        runs[read()[case].conditions].append(f"`{case}`")
     if len(runs) == 1:
         return next(iter(runs))
     return "".join(f"- {', '.join(names)}: {text}\n" for text, names in runs.items())
