@@ -151,6 +151,22 @@ async def test_a_task_cannot_wait_for_its_own_slot_of_a_semaphore() -> None:
             await token_of(cluster.raft("n1").semaphore("workers", 2))
 
 
+@virtual_time
+async def test_a_nested_reader_is_not_advised_to_queue_behind_a_writer() -> None:
+    async with memory_cluster(1) as cluster:
+        raft = cluster.raft("n1")
+        async with raft.semaphore("catalogue", 1000) as held:
+            writing = asyncio.create_task(token_of(raft.semaphore("catalogue", 1)))
+            await asyncio.sleep(1)
+            with pytest.raises(LockHeld) as refused:
+                await token_of(raft.semaphore("catalogue", 1000))
+            with pytest.raises(WaitTimeout):  # the deadlock of which the guide warns
+                await asyncio.create_task(token_of(raft.semaphore("catalogue", 1000, wait=60)))
+        assert "release it" in str(refused.value.hint)
+        assert "another" not in str(refused.value.hint)
+        assert held.token < await writing < await token_of(raft.semaphore("catalogue", 1000))
+
+
 @pytest.mark.slow
 @virtual_time
 async def test_each_limit_error_names_the_limit_and_held_locks_stay() -> None:
