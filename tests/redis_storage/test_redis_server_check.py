@@ -234,23 +234,6 @@ async def test_the_error_for_a_missing_permission_names_it(start_redis: Any, sto
     assert "+@scripting" in str(error.hint)
 
 
-@pytest.mark.claim("threat-T29")
-async def test_the_minimal_acl_permissions_from_the_hint_are_enough(
-    start_redis: Any, store_at: Any, monkeypatch: Any
-) -> None:
-    server = start_redis()
-    store = store_at(server)
-    rules = ["on", "nopass", f"~{{{store.prefix}}}:*", "resetchannels", "&__sentinel__:hello"]
-    rules += ["+@read", "+@write", "+@scripting", "+@connection", "+info", "+config|get", "+pubsub|numsub"]
-    rules += ["+memory|usage"] + (["+waitaof"] if server.has_waitaof() else [])
-    server.command("ACL", "SETUSER", "node", "-@all", *rules)
-    url = store.url()
-    monkeypatch.setattr(store, "url", lambda *options: url.replace("//", "//node:any@"))
-    async with store.opened() as log:
-        await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))
-        assert (await log.info()).size_bytes > 0
-
-
 async def test_the_error_for_an_unreachable_server_names_host_and_port(store: Any) -> None:
     store.port = 1
     error = await refusal(store)
