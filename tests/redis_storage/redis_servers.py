@@ -82,6 +82,13 @@ class RedisServer:
             assert process.stdout is not None
             process.stdout.close()
 
+    def restart_in(self, folder: Path, **settings: str) -> None:
+        """Start again on the same port with the data of ``folder``, as with another volume."""
+        self.stop()
+        folder.mkdir(exist_ok=True)
+        self.folder = folder
+        self.start(**settings)
+
     def pause(self) -> None:
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)

@@ -61,6 +61,7 @@ class KvSession(FencedSession):
     claim = kv_scripts.KV_CLAIM
     role = ":kv"
     newest_format = codec.KV_LEVEL_3_FORMAT
+    waits_for_data = True  # a node cannot repeat a batch whose application has failed
 
     def __init__(self, options: RedisOptions, context: AdapterContext) -> None:
         super().__init__(options, context, None)

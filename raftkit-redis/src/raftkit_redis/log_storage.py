@@ -31,6 +31,8 @@ class RedisLogStorage(RaftLogStorage):
 
     Changes run one at a time, in their own tasks, so that a cancelled caller cannot interrupt them. Reads use a second
     connection, so that they do not wait for writes.
+
+    After Redis has lost confirmed writes, all changes fail until :meth:`info` finds every one of those again.
     """
 
     def __init__(self, options: RedisOptions) -> None:
@@ -43,6 +45,10 @@ class RedisLogStorage(RaftLogStorage):
         self._vote = b""
         self._purged = b""
         self._last = b""
+        self._interrupted: LogBatch | StoreIdentity | None = None
+        """The change that has failed. Redis may have made it, so no other one may get its sequence number."""
+        self._completed: dict[type, LogBatch | StoreIdentity] = {}
+        """Such a change of each kind, once it is made. Its caller does not know that, and repeats it."""
         self._lock = LoopLock()
         self._reader: FencedReader | None = None
 
@@ -106,29 +112,49 @@ class RedisLogStorage(RaftLogStorage):
     # --- Changes ----------------------------------------------------------------------------------------------------
 
     async def save_identity(self, identity: StoreIdentity) -> None:
-        await uncancelled(self._save_identity(identity))
-
-    async def _save_identity(self, identity: StoreIdentity) -> None:
-        async with self._lock():
-            await self._commit(scripts.IDENTITY, [codec.encode_identity(identity)], subject="identity")
-            self._store_id = identity.store_id
-            await self._save_high_water_mark(sync=True)
+        await uncancelled(self._change(identity))
 
     async def write(self, batch: LogBatch) -> None:
-        await uncancelled(self._write(batch))
+        await uncancelled(self._change(batch))
+
+    async def _change(self, change: LogBatch | StoreIdentity) -> None:
+        async with self._lock():
+            self._alive()
+            if self._completed.pop(type(change), None) is not change:
+                await self._make(change)
+
+    async def _make(self, change: LogBatch | StoreIdentity) -> None:
+        self._interrupted = change
+        if isinstance(change, StoreIdentity):
+            await self._save_identity(change)
+        elif not change.is_empty:
+            await self._write(change)
+        self._interrupted = None
+
+    async def _save_identity(self, identity: StoreIdentity) -> None:
+        await self._commit(scripts.IDENTITY, [codec.encode_identity(identity)], subject="identity")
+        self._store_id = identity.store_id
+        await self._save_high_water_mark(sync=True)
 
     async def _write(self, batch: LogBatch) -> None:
+        subject = "log" if batch.entries or batch.vote is None else "vote"
+        arguments = self._encode(batch)
+        response = await self._commit(scripts.WRITE, arguments, subject=subject)
+        self._remember(batch, arguments, bytes(response[2]))
+        # After a vote, always fsync the local file that records Redis's last confirmed change. An undetected lost vote
+        # could let the node vote twice in one term, and votes are rare, so this costs little.
+        await self._save_high_water_mark(sync=batch.vote is not None)
+
+    async def _accept_return(self) -> None:
+        """Allow changes again, if Redis has all that it has confirmed. Raises: StorageError or a subclass."""
         async with self._lock():
-            if batch.is_empty:
-                self._alive()
+            if not isinstance(self._guard.failure, StoreLostWrites):
                 return
-            subject = "log" if batch.entries or batch.vote is None else "vote"
-            arguments = self._encode(batch)
-            response = await self._commit(scripts.WRITE, arguments, subject=subject)
-            self._remember(batch, arguments, bytes(response[2]))
-            # After a vote, always fsync the local file that records Redis's last confirmed change. An undetected lost
-            # vote could let the node vote twice in one term, and votes are rare, so this costs little.
-            await self._save_high_water_mark(sync=batch.vote is not None)
+            await self._opened().reconnect()
+            self._guard.failure = None
+            if (change := self._interrupted) is not None:
+                await self._make(change)
+                self._completed[type(change)] = change
 
     def _encode(self, batch: LogBatch) -> list[Argument]:
         first = batch.entries[0].log_id.index if batch.entries else 0
@@ -241,6 +267,8 @@ class RedisLogStorage(RaftLogStorage):
             raise StorageError(f"{self!r} is not open", verb="read")
         await self._reader.warn_of_eviction()
         await self._ask(scripts.INTACT, [], subject="log")
+        if isinstance(self._guard.failure, StoreLostWrites) and connection.claimed:
+            await uncancelled(self._accept_return())
         sizes = await self._reader.exchange([["MEMORY", "USAGE", key] for key in connection.keys], subject="store")
         facts = connection.facts
         details = {

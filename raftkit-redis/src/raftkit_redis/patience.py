@@ -6,8 +6,11 @@ import asyncio
 
 from redis import exceptions as driver
 
+from raftkit_core.errors import StoreLostWrites
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.translate import CONNECTION_ERRORS
+
+_NOT_READY = (driver.BusyLoadingError, driver.TimeoutError, TimeoutError, StoreLostWrites)
 
 
 def is_busy(error: BaseException) -> bool:
@@ -26,7 +29,7 @@ class Patience:
 
     def lasts(self, error: BaseException, *, is_closing: bool = False) -> bool:
         """Whether to try again after ``error``."""
-        if is_busy(error) or isinstance(error, driver.BusyLoadingError | driver.TimeoutError | TimeoutError):
+        if is_busy(error) or isinstance(error, _NOT_READY):
             self._seconds = self._options.timeout_s + self._options.loading_timeout_s
         elif isinstance(error, driver.AuthenticationError) or not isinstance(error, CONNECTION_ERRORS):
             return False

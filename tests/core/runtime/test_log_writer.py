@@ -331,6 +331,34 @@ async def test_a_failed_asynchronous_write_stops_the_writer_too() -> None:
     assert (lane.flushed, len(lane.storage.batches)) == ([], 1)
 
 
+@pytest.mark.parametrize("is_awaited", [False, True])
+@pytest.mark.parametrize("end", ["resume", "halt"])
+async def test_a_write_that_waits_for_its_data_is_repeated_before_the_next_one(is_awaited: bool, end: str) -> None:
+    missing = StorageError("the server is empty")
+    lane = await Lane().open()
+    lane.writer.waits_after = lambda error: error is missing
+
+    def refuse(batch: LogBatch) -> None:
+        raise missing
+
+    async def refuse_later(batch: LogBatch) -> None:
+        raise missing
+
+    lane.storage.write = refuse_later if is_awaited else refuse
+    lane.submit(lane.append(1, 0, 0))
+    await asyncio.sleep(1)
+    lane.submit(lane.append(1, 1, 1))
+    lane.writer.resume()
+    await asyncio.sleep(1)
+    del lane.storage.write
+    await asyncio.sleep(1)
+    assert (lane.flushed, lane.failures, lane.disk.entries) == ([], [], [])
+    getattr(lane.writer, end)()
+    await lane.writer.close()
+    written = [each.index for each in lane.disk.entries]
+    assert (written, lane.flushed, lane.failures) == (([0, 1], [1, 2], []) if end == "resume" else ([], [], [missing]))
+
+
 async def test_a_halted_writer_finishes_the_current_write_and_reports_nothing() -> None:
     lane = await Lane().open()
     lane.storage.gate.clear()

@@ -70,7 +70,9 @@ class Jobs:
         if not task.cancelled() and (error := task.exception()) is not None and self._core.fatal is None:
             log.error("the job %s has failed", task.get_name())
             # A node without a log can save nothing, but its memory may be the last copy of the state.
-            if not (self._core.file_faults.is_withdrawn and isinstance(error, StorageError)):
+            if self._core.file_faults.is_withdrawn and isinstance(error, StorageError):
+                self._core.file_faults.withdraw()  # for good, because it must not serve again without this job
+            else:
                 self._core.fail(error)
 
     async def close(self) -> None:

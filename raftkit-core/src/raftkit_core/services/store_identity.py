@@ -9,7 +9,8 @@ address has changed must be electable.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 import msgspec
 
@@ -43,6 +44,8 @@ class Identity:
         """Called if a save fails: the node must stop even if the caller is gone."""
         self.survives: Callable[[BaseException], bool] = lambda error: False
         """Whether the node goes on after a failed save, because its log is gone. It then promises nothing more."""
+        self.repeat: Callable[[Callable[[], Awaitable[None]], StorageError], Awaitable[None]] = _give_up
+        """Gets a failed save and its error. Repeats the save if the storage's data returns, or raises."""
 
     async def adopt_cluster(self, cluster_id: str) -> None:
         """Join ``cluster_id``, durably. Raises: IdentityError if this store belongs to another cluster."""
@@ -126,11 +129,17 @@ class Identity:
             changed = change(self.current)
             if again or changed != self.current:
                 try:
-                    await self._storage.save_identity(changed)
+                    await self._write(partial(self._storage.save_identity, changed))
                 except StorageError as error:
                     if not self.survives(error):
                         raise
                 self.current = changed
+
+    async def _write(self, save: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await save()
+        except StorageError as error:
+            await self.repeat(save, error)
 
     def _changed(self, task: asyncio.Task[None]) -> None:
         self._changes.pop(task, None)
@@ -147,6 +156,10 @@ class Identity:
         finally:
             for task in list(self._changes):
                 task.cancel()
+
+
+async def _give_up(save: object, error: StorageError) -> None:
+    raise error
 
 
 class _Leader:

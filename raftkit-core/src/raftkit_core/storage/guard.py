@@ -69,6 +69,7 @@ class StoreGuard:
                 hint=getattr(self.failure, "hint", None),
             )
             error.is_damage = getattr(self.failure, "is_damage", False)
+            error._raftkit_reason = getattr(self.failure, "_raftkit_reason", None)
             raise error from self.failure
 
 
@@ -129,6 +130,11 @@ def damage_behind(error: BaseException) -> StorageError | None:
     """The damage that ``error`` is, or that has made a state machine fail with it."""
     found = error.__cause__ if isinstance(error, Fatal) else error
     return found if isinstance(found, StorageError) and found.is_damage else None
+
+
+def may_return(error: BaseException | None) -> TypeGuard[StorageError]:
+    """Whether a server lacks data that it had confirmed, and its adapter can go on if all of that comes back."""
+    return isinstance(error, StorageError) and error.is_damage and error.reason == "data_missing"
 
 
 def is_unreadable(error: BaseException) -> TypeGuard[StorageError]:

@@ -88,6 +88,9 @@ class RaftLogStorage(UsesDisk, ABC):
     - **L6** A cancelled caller leaves no partial write: the write is done completely or not at all.
     - **L7** A failed ``write`` or ``save_identity`` raises ``StorageError`` and is never retried. It leaves the handle
       unusable: every later write raises ``StorageError`` too. A compaction that fails a write counts as a failed write.
+      One exception is optional, for a server that lacks confirmed data: after damage with the reason ``data_missing``,
+      the node waits until ``info`` returns, which says that all of it is back. It then repeats the failed call, which
+      must take effect once.
     - **L8** ``read`` returns a non-empty prefix of the entries in ``[start, stop)``, in order, at least one whole entry
       however small ``max_bytes``, and no further ones above ``max_bytes`` of payload; purged or absent indexes at
       ``start`` are a ``StorageError``.

@@ -25,6 +25,16 @@ If the log's folder is gone, or a missing file of the log cannot be rewritten,
 ``runtime/file_faults.py:FileFaults.withdraw`` ends all writes, acknowledgements and votes. The node keeps running,
 because its memory may be the last copy of the state.
 
+A server may lack data only for a while, as when Redis has started without its volume. Its adapter says so with the
+reason ``data_missing``:
+
+1. ``runtime/file_faults.py:FileFaults.waits_for_log`` withdraws the node, but drops no write. The failed one waits in
+   ``runtime/log_writer.py:LogWriter.repeat``, and the others behind it.
+2. ``leaving.py:Leaving._has_data_again`` asks the storage whether it has every confirmed write again. A requested
+   rejoin goes first.
+3. ``runtime/file_faults.py:FileFaults.resume`` lets the writes go on. For Raft the disk has only been slow: no vote or
+   acknowledged entry is lost, and the node has promised nothing meanwhile.
+
 At a start, ``runtime/recovery.py:recover`` skips damaged entries that the restored state already contains. It never
 skips damage that the storage reports when it opens, because a vote or a truncation may be lost with it.
 

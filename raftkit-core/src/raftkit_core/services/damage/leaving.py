@@ -2,7 +2,7 @@
 
 That happens at an operator's request, or with ``rejoin_after_damage`` once ``rejoin.py`` allows it. Until then, a node
 with a damaged state machine goes on voting, and one without a log keeps running, because its memory may be the last
-copy of the state.
+copy of the state. If a server gets the log's data back first, the node serves again.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from raftkit_core.services.damage.repair import Repair
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.storage.data_folder import DataFolder, Rejoin
 from raftkit_core.storage.file_snapshots import in_thread
-from raftkit_core.storage.guard import damage_behind
+from raftkit_core.storage.guard import damage_behind, may_return
 from raftkit_core.types.soundness import STATE_MACHINE, lost_log_advice
+from raftkit_core.util.timeouts import within
 
 ASK_AGAIN_SECONDS = 5.0
 TRANSFER_AGAIN_SECONDS = 60.0
@@ -52,12 +53,13 @@ class Leaving:
         await self._restart(rejoin)
         return True
 
-    async def after_withdrawal(self, missing: Path | None) -> None:
-        """For a node that acknowledges nothing more. ``missing`` is the file or folder of its log that is gone."""
+    async def after_withdrawal(self, missing: Path | None) -> bool:
+        """For a node that acknowledges nothing more. ``missing`` is the file or folder of its log that is gone. Returns
+        whether the node serves again."""
         if (error := self._core.file_faults.failed_apply) is None:
-            await self._live_without_log(missing)
-        else:
-            await self._rejoin_or_stop(error)
+            return await self._live_without_log(missing)
+        await self._rejoin_or_stop(error)
+        return False
 
     async def _replace_state(self) -> Rejoin | None:
         """Try to rejoin. Meanwhile a leader that cannot build snapshots lets another node lead."""
@@ -93,19 +95,38 @@ class Leaving:
             return False
         return self._folder.last_redirection is None and await in_thread(self._folder.detachment) is None
 
-    async def _live_without_log(self, missing: Path | None) -> None:
-        """Rejoin if that is allowed, and otherwise wait for an operator."""
+    async def _live_without_log(self, missing: Path | None) -> bool:
+        """Rejoin if that is allowed, and otherwise wait for the data or an operator. Returns whether it has resumed."""
         core = self._core
         gone = f"{missing} is gone" if missing else str(core.file_faults.failed_write)
         advice = lost_log_advice(self._id, set(core.engine.effective.voter_ids) == {self._id})
         self._repair.announce(logging.CRITICAL, f"has lost its log, and acknowledges nothing more: {gone}; {advice}")
         while (rejoin := await self._ask_to_rejoin(gone)) is None:
+            if await self._has_data_again():
+                return self._resume_or_stop()
             await asyncio.sleep(ASK_AGAIN_SECONDS)
             is_back = await in_thread(self._is_back, missing)
             if is_back and not core.file_faults.has_log_again:
                 self._repair.announce(logging.WARNING, "has its files again; restart it, and leave them where they are")
             core.file_faults.note_log_files(are_back=is_back)
         await self._restart(rejoin)
+        return False
+
+    async def _has_data_again(self) -> bool:
+        """Whether the log's storage has found all that its server had confirmed (clause L7)."""
+        if may_return(self._core.file_faults.failed_write):
+            with suppress(Exception):  # the status reports it
+                await within(self._core.writer.storage.info(), ASK_AGAIN_SECONDS, "a look at the log")
+                return True
+        return False
+
+    def _resume_or_stop(self) -> bool:
+        """With its log back, a node that cannot resume loses nothing by a stop, and its supervisor restarts it."""
+        if self._core.file_faults.resume():
+            self._repair.announce(logging.WARNING, "has all data of its log again, and serves again")
+            return True
+        self._core.fail(StorageError(f"{self._id} has its log again, and needs a restart", hint="start it again"))
+        return False
 
     def _is_back(self, missing: Path | None) -> bool:
         with suppress(Exception):  # FileWatch has reported it

@@ -86,10 +86,10 @@ class Repair:
     def errors(self, part: str) -> list[StorageError]:
         return list(self._damaged.get(part, ()))
 
-    def note_state_is_back(self) -> None:
+    def note_state_is_back(self, what: str) -> None:
         del self._damaged[STATE_MACHINE]
         self._core.notify(self._core.event(Engine.handle_damaged_machine), False)
-        self.announce(logging.WARNING, f"has the files of its {STATE_MACHINE} again")
+        self.announce(logging.WARNING, f"has the {what} of its {STATE_MACHINE} again")
 
     async def until_state_is_saved(self) -> None:
         """Wait until the snapshot and the log can rebuild the state machine. Raises: StorageError, TimeoutError."""
@@ -123,7 +123,10 @@ class Repair:
     async def _check_regularly(self) -> None:
         share = crc32(self._core.engine.config.store_id.encode()) / 2**32  # so the groups of a process take turns
         await asyncio.sleep(FIRST_CHECK_SECONDS * (1 + share / 2))
-        while not self._core.file_faults.is_withdrawn:
+        while True:
+            if self._core.file_faults.is_withdrawn:
+                await asyncio.sleep(CHECK_RETRY_SECONDS)
+                continue
             is_done = await self._check(SNAPSHOT, self._snapshots, partial(check_snapshot, self._core, self._snapshots))
             is_done &= await self._check(LOG, self._core.writer.storage, partial(check_log, self._core))
             if is_done:
@@ -139,6 +142,8 @@ class Repair:
             await check(self._pause)
         except Exception as error:
             if core.fatal is not None or core.file_faults.is_withdrawn:
+                return False
+            if part == LOG and core.file_faults.waits_for_log(error):
                 return False
             if not is_unreadable(error):
                 errors.failed(adapter, "check_files", error, f"the {part} is not checked for damage", is_polled=True)
