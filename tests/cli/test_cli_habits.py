@@ -1,5 +1,9 @@
 """What a user of Redis or etcd types is refused with the right command, and a failed first start can be corrected."""
 
+from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
+
 import pytest
 
 from raftkit_core.admin.tokens import new_token
@@ -71,6 +75,13 @@ def test_a_restricted_token_gains_no_right_by_them(serving, tmp_path):
         for call, *arguments in (ann.kv_expire, "b", 60), (ann.kv_ttl, "b"), (bob.kv_ttl, "a/1"):
             with pytest.raises(AccessDenied):
                 call(*arguments)
+
+        ended = bob.lease_grant(60).id
+        bob.lease_revoke(ended)
+        for token, key, status in (tokens[0], "a/1", 200), (tokens[1], "a/1", 403), (tokens[0], "b", 403):
+            with closing(HTTPConnection(urlsplit(url).netloc)) as http:
+                http.request("GET", f"/v1/leases/{ended}?key={key}", headers={"Authorization": f"Bearer {token}"})
+                assert http.getresponse().status == status
 
 
 @pytest.mark.process

@@ -149,7 +149,7 @@ async def test_invalid_arguments_are_refused_before_anything_is_written() -> Non
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()
         revision = (await raft.kv_put("a", b"1", ttl=60)).revision
-        for ttl in (0, -1, 0.05, float("nan"), float("inf"), "5", True):
+        for ttl in (0, -1, 0.05, float("nan"), float("-inf"), "5", True):
             with pytest.raises(BadCommand, match="time to live"):
                 await raft.kv_put("a", b"", ttl=ttl)
         with pytest.raises(BadCommand, match="not None"):
