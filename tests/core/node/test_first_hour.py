@@ -33,8 +33,8 @@ def test_a_result_without_a_key_is_true_and_warns(raftkit_node, call):
 
 
 def test_a_key_that_is_not_text_is_not_just_missing(raftkit_node):
-    with pytest.raises(RaftError, match="key must be str, not NoneType"):
-        raftkit_node.kv_get(None)
+    with pytest.raises(RaftError, match="key must be str, not int"):
+        raftkit_node.kv_get(7)
 
 
 def test_only_bases_that_declare_an_attribute_independently_warn():

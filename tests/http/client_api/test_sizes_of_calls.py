@@ -62,7 +62,7 @@ def small_limit(monkeypatch):
 @pytest.mark.parametrize("retry_writes", [False, True])
 async def test_a_record_among_the_arguments_counts_once(retry_writes, monkeypatch):
     # A refused call is sent again in its older form if that loses nothing, which would hide the refusal.
-    monkeypatch.setattr("raftkit_core.replicated.calls.CallSender.falls_back", lambda *_: False)
+    monkeypatch.setattr("raftkit_core.replicated.calls.CallSender.other_form", lambda *_: None)
     async with served(retry_writes=retry_writes) as (_, client):
         assert await Archive(client).add(Document("x" * (MIB - 300))) == MIB - 300
         with pytest.raises(RequestTooLarge, match=rf"has 1048\d\d\d bytes, this node takes {MIB}"):

@@ -23,6 +23,7 @@ from raftkit_core.types.keys import (
     Range,
 )
 from raftkit_core.types.kv import KvCommand, Transaction
+from raftkit_core.types.text import as_text
 
 Query = TypeVar("Query", bound=msgspec.Struct)
 
@@ -112,7 +113,7 @@ def _name_wrong_item(request: If | Transaction, refusal: type[RaftError], depth:
 
 
 def _decoded(value: object, declared: Any) -> Any:
-    return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=declared)
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(value, enc_hook=as_text), type=declared)
 
 
 def _wanted(field: msgspec.structs.FieldInfo) -> str:

@@ -24,6 +24,7 @@ from raftkit_core.types.locks import (
     Enter,
     Holder,
 )
+from raftkit_core.types.text import plain
 from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_core.util.loop_thread import running_loop
@@ -275,6 +276,7 @@ def _is_seconds(wait: object) -> bool:
 def _enter(prefix: str, name: str, value: bytes = b"", *, capacity: int = 1) -> Enter:
     """Validate ``name`` and ``value``, and build the command that requests the lock. Raises: BadRequest."""
     most = MAX_NAME_CHARS - len(prefix)
+    name = plain(name)
     if type(name) is not str or not 1 <= len(name) <= most or not name.isprintable():
         raise BadRequest(f"a name is printable text of 1 to {most} characters, not {name!r:.80}")
     if type(value) is not bytes or len(value) > MAX_VALUE_BYTES:

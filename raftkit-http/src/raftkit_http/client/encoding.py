@@ -17,11 +17,13 @@ from raftkit_core.errors import BadCommand, BadRequest
 from raftkit_core.state_machine.nesting import is_deeper, with_stack_headroom
 from raftkit_core.types.kv import KvCommand
 from raftkit_core.types.methods import NamedCall
+from raftkit_core.types.text import as_text
 from raftkit_http.protocol.schema import MAX_JSON_DEPTH
 
 T = TypeVar("T")
 
 _ENCODING_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
+_encode = msgspec.msgpack.Encoder(enc_hook=as_text).encode
 
 
 class Bulky(msgspec.Struct, frozen=True):
@@ -67,7 +69,7 @@ async def write_own(command: Any, write: Callable[[Bulky | JsonCommand], Awaitab
 def exact_query(query: Any) -> bytes | None:
     """Return ``query`` as MessagePack if JSON would change it, else None. Times stay text, which keeps their zone."""
     with suppress(*_ENCODING_ERRORS):
-        data = msgspec.to_builtins(query, builtin_types=(bytes,))
+        data = msgspec.to_builtins(query, builtin_types=(bytes,), enc_hook=as_text)
         if not _is_same_in_json(data, body := _as_msgpack(data)):
             return body
     return None
@@ -83,7 +85,7 @@ def _is_plain(value: Any) -> bool:
 
 
 def _as_msgpack(value: Any) -> bytes:
-    return with_stack_headroom(msgspec.msgpack.encode, value)
+    return with_stack_headroom(_encode, value)
 
 
 def _is_same_in_json(value: Any, body: bytes) -> bool:
@@ -91,6 +93,6 @@ def _is_same_in_json(value: Any, body: bytes) -> bool:
     if is_deeper(body, MAX_JSON_DEPTH - 2):  # a request wraps the value
         return False
     try:
-        return _as_msgpack(msgspec.json.decode(msgspec.json.encode(value))) == body
+        return _as_msgpack(msgspec.json.decode(msgspec.json.encode(value, enc_hook=as_text))) == body
     except _ENCODING_ERRORS:
         return False
