@@ -5,7 +5,8 @@ To record a release, add it to ``RELEASES``, and its new public names to ``names
 ``write_frames.py``, as their docstrings say.
 
 The files in ``golden/`` are never written again, and text in a statement that is marked ``# stored format`` must not
-change. A change of a released name that griffe reports needs a reason in ``accepted_changes.toml``.
+change. A change of a released name that griffe reports needs a reason in ``accepted_changes.toml``, and
+one of a call's result a line of the changelog in ``test_same_results.py``. Empty its ``ALLOWED`` for a new release.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+from importlib.metadata import version
 from io import BytesIO
 from pathlib import Path
 
@@ -76,6 +78,7 @@ def install(folder: Path, commit: str) -> Path:
     clean_commands.run(
         *("uv", "pip", "install", "-q", "--no-sources", "--python", python, *(f"./{name}" for name in PACKAGES)),
         "pydantic",  # for the random programs of tests/core/replicated
+        *(f"{name}=={version(name)}" for name in ("numpy", "pytest", "tomlkit", "trustme")),  # for same_calls.py
         cwd=source,
         seconds=STEP_S,
     )

@@ -8,9 +8,13 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftkit_core import Node, Raft, SyncRaft, open_raft
-from raftkit_core.testing.fixture_connections import FixtureCluster, FixtureNode
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client, SyncClient
+
+try:
+    from raftkit_core.testing.fixture_connections import FixtureCluster, FixtureNode
+except ImportError:  # released/same_calls.py also runs on 0.1.20
+    FixtureCluster = FixtureNode = type(None)
 
 CONNECTIONS = {
     "leader": Raft,
