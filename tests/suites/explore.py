@@ -77,6 +77,7 @@ SEARCHES = [
     seeded(("autopilot",), 6, "core/services/autopilot/test_many_processes.py"),
     seeded(("services",), 10, "core/services/test_preferred_leader.py", "core/services/test_skips.py"),
     seeded(("services",), 2, "core/runtime/test_liveness.py", "redis_storage/test_reads_at_a_revision.py"),
+    seeded(("services", "damage"), 30, "redis_storage/test_redis_outages.py"),
     seeded(("fuzz",), 1000, "suites/fuzz/test_fuzz_decoders.py"),
     seeded(("fuzz", "damage"), 400, "suites/fuzz/test_fuzz_segments.py"),
     Search("fuzz: property tests", ("fuzz",), 1, "pytest -q -n 2 -m hypothesis --hypothesis-seed {first}"),

@@ -19,7 +19,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
 from raftkit_redis.options import RedisOptions
-from raftkit_redis.patience import is_busy
+from raftkit_redis.patience import Contact, is_busy
 from raftkit_redis.scripts import Script
 
 logger = logging.getLogger("raftkit.redis")
@@ -29,6 +29,8 @@ _SEND_BYTES = 1024 * 1024
 """A larger request is sent in pieces of about this size, because encoding it at once would block the event loop."""
 _ARGUMENT_BYTES = 100
 """What an argument counts for besides its own bytes, so that a piece has at most about 10,000."""
+_SILENT_SHARE = 0.1
+"""A connection that stays open for this share of the timeout has a server. A proxy without one closes it at once."""
 
 
 class _TlsConnection(SSLConnection):
@@ -54,6 +56,7 @@ class RedisLink:
     def __init__(self, options: RedisOptions, client_name: str) -> None:
         self._options = options
         self._client_name = client_name
+        self.contact = Contact()
         self._connection: Any = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -93,6 +96,7 @@ class RedisLink:
             "socket_connect_timeout": options.timeout_s,
             "retry": Retry(NoBackoff(), 0),
             "decode_responses": False,
+            "redis_connect_func": self._greet,
         }
         tcp: dict[str, Any] = {"host": options.host, "port": options.port, "socket_keepalive": True}
         if options.socket_path:
@@ -110,6 +114,17 @@ class RedisLink:
             # A server or proxy that does not know HELLO quotes its arguments.
             error.args = (str(error).partition(", with args")[0],)
             raise
+        self.contact.note_server()
+
+    async def _greet(self, connection: Any) -> None:
+        """Make the usual handshake on an open socket."""
+        now = asyncio.get_running_loop().time
+        began = now()
+        try:
+            await connection.on_connect()
+        finally:
+            if now() - began >= _SILENT_SHARE * self._options.timeout_s:
+                self.contact.note_server()
 
     async def disconnect(self) -> None:
         """Close at once. Idempotent, never raises."""

@@ -35,9 +35,10 @@ class UrlOptions(msgspec.Struct, frozen=True):
       longer write. A command that only inspects reads the store without taking it over.
     - ``witness``: whether the local file that detects lost Redis writes is synced with every write (``sync``) or
       shortly after it (``async``); see ``high_water_mark``.
-    - ``timeout_ms``: how long to wait for a response. It is also the wait for a server that refuses connections.
-    - ``loading_timeout_ms``: how long to wait for a server that loads its data, pauses, or writes its first
-      append-only file.
+    - ``timeout_ms``: how long to wait for a response. It is also the wait for a server that refuses connections,
+      from its first refusal.
+    - ``loading_timeout_ms``: how much longer to wait for a server that loads its data or is silent. It is also the wait
+      for the first append-only file.
     - ``password_env``, ``password_file``: source of the password, so that it is in no URL and no process list.
     - ``ca``, ``cert``, ``key``: files for ``rediss://``. The server's certificate is always checked.
     """

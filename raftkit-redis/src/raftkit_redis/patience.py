@@ -1,8 +1,9 @@
-"""How long a read or a write waits for a server that does not serve it."""
+"""How long a start, a read or a write waits for a server that does not serve it."""
 
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 
 from redis import exceptions as driver
 
@@ -10,27 +11,59 @@ from raftkit_core.errors import StoreLostWrites
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.translate import CONNECTION_ERRORS
 
-_NOT_READY = (driver.BusyLoadingError, driver.TimeoutError, TimeoutError, StoreLostWrites)
-
 
 def is_busy(error: BaseException) -> bool:
     """Whether Redis has refused a command because it runs a long script."""
     return isinstance(error, driver.ResponseError) and str(error).startswith("BUSY ")
 
 
-class Patience:
-    """A server gets ``timeout_ms``. One that loads or pauses gets ``loading_timeout_ms`` more."""
+def is_not_ready(error: BaseException) -> bool:
+    """Whether Redis has answered that it cannot serve yet."""
+    return is_busy(error) or isinstance(error, driver.BusyLoadingError | StoreLostWrites)
 
-    def __init__(self, options: RedisOptions) -> None:
+
+@dataclass(slots=True)
+class Contact:
+    """What all callers of one link know of its server."""
+
+    has_met: bool = False
+    """Whether a server has ever answered, or kept a connection open."""
+    refused_since: float | None = None
+    """When the first connection broke or was refused since a server last did that."""
+
+    def note_server(self) -> None:
+        self.has_met = True
+        self.refused_since = None
+
+
+class Patience:
+    """The wait of one call. A server that is down gets ``timeout_ms`` from its first refusal. One that has loaded, or
+    been silent for a whole ``timeout_ms``, gets ``loading_timeout_ms`` more, even if it is down after that."""
+
+    def __init__(self, options: RedisOptions, contact: Contact) -> None:
         self._options = options
+        self._contact = contact
         self._now = asyncio.get_running_loop().time
         self._began = self._now()
-        self._seconds = options.timeout_s
+        self._refused_at: float | None = None
+        self._is_extended = False
 
     def lasts(self, error: BaseException, *, is_closing: bool = False) -> bool:
         """Whether to try again after ``error``."""
-        if is_busy(error) or isinstance(error, _NOT_READY):
-            self._seconds = self._options.timeout_s + self._options.loading_timeout_s
+        now = self._now()
+        timeout_s = self._options.timeout_s
+        if is_not_ready(error) or isinstance(error, driver.TimeoutError | TimeoutError):
+            self._is_extended = True
         elif isinstance(error, driver.AuthenticationError) or not isinstance(error, CONNECTION_ERRORS):
             return False
-        return self._now() - self._began < (self._options.timeout_s if is_closing else self._seconds)
+        else:
+            if self._refused_at is None:
+                self._refused_at = now
+            if self._contact.refused_since is None:
+                self._contact.refused_since = now
+            if not self._is_extended and now - max(self._began, self._contact.refused_since) >= timeout_s:
+                return False
+        if is_closing:
+            return now - self._began < timeout_s
+        since = self._began if self._refused_at is None else self._refused_at
+        return now - since < timeout_s + self._options.loading_timeout_s

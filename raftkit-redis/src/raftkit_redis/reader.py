@@ -75,7 +75,7 @@ class FencedReader:
 
     async def exchange(self, commands: list[list[Argument]], *, subject: str) -> list[Any]:
         """Wait for a server that is away, loads its data or pauses. Raises: StorageError or a subclass."""
-        patience = Patience(self._options)
+        patience = Patience(self._options, self._link.contact)
         async with self._lock():
             while not self._is_closed:
                 try:

@@ -89,16 +89,17 @@ return answer
 """Reads a store without changing it."""
 
 # The end of the scripts that take exclusive ownership of a log or a state machine: record the new owner, unless the
-# owner or the identity has changed since the client read them.
+# owner or the identity has changed since the client read them. A claim that was repeated may arrive in any order, so
+# only the first one raises the epoch.
 TAKEN = (
     """
-if owner ~= ARGV[3] then return {'HELD', redis.call('HGET', KEYS[1], 'holder')} end
+if owner ~= ARGV[3] and owner ~= ARGV[1] then return {'HELD', redis.call('HGET', KEYS[1], 'holder')} end
 if identity ~= ARGV[4] then return {'CHANGED'} end
 """
     + AT_LIMIT
     + """
 redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'holder', ARGV[2])
-local epoch = redis.call('HINCRBY', KEYS[1], 'epoch', 1)
+local epoch = redis.call('HINCRBY', KEYS[1], 'epoch', owner == ARGV[1] and 0 or 1)
 return {'OK', string.format('%.0f', epoch), redis.call('HGET', KEYS[1], 'seq')}
 """
 )
@@ -147,18 +148,20 @@ Returns the new epoch (connection counter) and the sequence number of the last c
 RENEW = Script(
     "renew",
     """
--- owner. Only the owner is compared: an earlier renewal may have lost its answer.
+-- owner, new epoch. Only the owner is compared: an earlier renewal may have lost its answer.
 local held = redis.call('HMGET', KEYS[1], 'owner', 'holder', 'seq', 'epoch')
 if not held[1] then return {'GONE'} end
 if held[1] ~= ARGV[1] then return {'FENCED', held[2] or '', held[4] or '0'} end
 """
     + AT_LIMIT
     + """
-return {'OK', string.format('%.0f', redis.call('HINCRBY', KEYS[1], 'epoch', 1)), held[3]}
+local rise = math.max(tonumber(ARGV[2]) - (tonumber(held[4]) or 0), 0)
+return {'OK', string.format('%.0f', redis.call('HINCRBY', KEYS[1], 'epoch', rise)), held[3]}
 """,
 )
-"""Increments the epoch (connection counter) after a reconnect, so that writes sent on the old connection are refused.
-Returns the new epoch and the sequence number of the last change."""
+"""Raises the epoch (connection counter) after a reconnect, so that writes sent on the old connection are refused. The
+client chooses it, so that a late renewal from an older connection changes nothing. Returns the epoch and the sequence
+number of the last change."""
 
 RELEASE = Script(
     "release",
