@@ -7,11 +7,15 @@ use the host's task factory, and an eager one runs the task before the caller ha
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import TypeVar
+from contextlib import nullcontext
+from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+SCOPE_SECONDS = 1.0
+"""How long a clean-up may delay the end of a cancel scope."""
 
 
 def as_future(awaitable: Awaitable[T]) -> asyncio.Future[T]:
@@ -25,17 +29,53 @@ async def _awaited(awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 
+async def clean_up(work: Awaitable[object], seconds: float = SCOPE_SECONDS) -> None:
+    """Await ``work`` in a ``finally``, ``except`` or ``__aexit__`` that may run in a task of the application.
+
+    A single cancellation is passed on to ``work``, as by a plain ``await``. But a cancel scope of anyio cancels every
+    ``await``. Then ``work`` gets ``seconds`` before it is cancelled. Either way, it has ended when this returns.
+    """
+    future = as_future(work)
+    try:
+        await asyncio.wait([future])
+    except asyncio.CancelledError:
+        limit = asyncio.get_running_loop().call_later(seconds if await _is_cancelled_again() else 0, future.cancel)
+        await _wait_despite_cancellations(future)
+        limit.cancel()
+        raise
+    future.result()
+
+
 async def to_its_end(future: asyncio.Future[T], on_cancel: Callable[[], object] = lambda: None) -> T:
-    """Await ``future``. If the caller is cancelled, call ``on_cancel`` once, and raise CancelledError only when the
-    future is done. ``asyncio.shield`` would not do: anyio, or a second Ctrl-C, cancels the caller again."""
+    """As :func:`clean_up`, for work that has its own time limits and that no cancellation may interrupt. If the caller
+    is cancelled, call ``on_cancel`` once, and raise CancelledError only when the future is done. ``asyncio.shield``
+    would not do: anyio, or a second Ctrl-C, cancels the caller again."""
     try:
         await asyncio.wait([future])
     except asyncio.CancelledError:
         on_cancel()
-        while not future.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([future])
-        if not future.cancelled():
-            future.exception()  # the cancellation wins, and asyncio need not log this
+        await _wait_despite_cancellations(future)
         raise
     return future.result()
+
+
+async def _is_cancelled_again() -> bool:
+    try:
+        await asyncio.sleep(0)
+    except asyncio.CancelledError:
+        return True
+    return False
+
+
+async def _wait_despite_cancellations(future: asyncio.Future[Any]) -> None:
+    """Until a task shields itself, anyio cancels it in each loop iteration. That takes a whole core, and stops virtual
+    time."""
+    anyio = None
+    while not future.done():
+        try:
+            with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+                await asyncio.wait([future])
+        except asyncio.CancelledError:
+            anyio = sys.modules.get("anyio")
+    if not future.cancelled():
+        future.exception()  # the cancellation wins, and asyncio need not log this
