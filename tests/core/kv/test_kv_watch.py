@@ -177,14 +177,12 @@ async def test_iterating_yields_single_events_and_lets_other_tasks_run() -> None
     assert turns >= 2
 
 
-async def test_a_cancelled_reader_is_removed_from_the_waiters() -> None:
+async def test_a_cancelled_reader_is_removed_from_the_waiters(canceller) -> None:
     ring = ChangeRing()
-    readers = [asyncio.ensure_future(KvWatch(ring).take()) for _ in range(3)]
+    readers = [canceller.start(KvWatch(ring).take()) for _ in range(3)]
     await asyncio.sleep(0)
     assert ring.has_waiters
-    for reader in readers:
-        reader.cancel()
-    await asyncio.gather(*readers, return_exceptions=True)
+    await canceller.end(*readers)
     assert not ring.has_waiters
 
 

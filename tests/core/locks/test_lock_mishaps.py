@@ -86,7 +86,7 @@ async def test_gather_over_two_locks_of_which_one_times_out_keeps_neither() -> N
 @pytest.mark.slow
 @virtual_time
 @pytest.mark.parametrize("kind", ["elect", "register"])
-async def test_a_task_cancelled_at_any_step_leaves_no_lock_request(kind: str) -> None:
+async def test_a_task_cancelled_at_any_step_leaves_no_lock_request(kind: str, canceller) -> None:
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()
 
@@ -95,19 +95,16 @@ async def test_a_task_cancelled_at_any_step_leaves_no_lock_request(kind: str) ->
                 pass
 
         for steps in range(60):
-            task = asyncio.create_task(work())
-            for _ in range(steps):
-                await asyncio.sleep(0)
-            task.cancel()
+            task = await canceller.end_after(steps, work())
             await asyncio.sleep(0.5)
             assert len(Inside(raft).places) == 0, steps
         assert not task.cancelled(), "the last ones ran to their end"
 
         async def cancelled_at_the_end() -> None:
             async with getattr(raft, kind)("web", b"me"):
-                asyncio.current_task().cancel()
+                canceller.cancel(asyncio.current_task())
 
-        await asyncio.wait([asyncio.create_task(cancelled_at_the_end())])
+        await asyncio.wait([canceller.start(cancelled_at_the_end())])
         await asyncio.sleep(0.5)
         assert len(Inside(raft).places) == 0
 

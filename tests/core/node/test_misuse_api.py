@@ -97,15 +97,15 @@ def test_a_wrong_setting_is_named_when_the_config_is_created(name: str, value: A
 # --- cancelling -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_cancelled_write_leaves_nothing_behind() -> None:
+async def test_a_cancelled_write_leaves_nothing_behind(canceller) -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
-        calls = [asyncio.ensure_future(leader.client_write(Put(f"k{number}", b"1"))) for number in range(20)]
-        calls += [asyncio.ensure_future(leader.ensure_linearizable()) for _ in range(20)]
+        calls = [canceller.start(leader.client_write(Put(f"k{number}", b"1"))) for number in range(20)]
+        calls += [canceller.start(leader.ensure_linearizable()) for _ in range(20)]
         for turns, call in enumerate(calls):
             if turns % 7 == 0:
                 await asyncio.sleep(0)
-            call.cancel()
+            canceller.cancel(call)
         await asyncio.wait(calls)
         after = await leader.client_write(Put("after", b"1"))
         await cluster.applied(after.log_id.index)

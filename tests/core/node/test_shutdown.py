@@ -204,10 +204,10 @@ async def test_every_call_after_a_shutdown_raises_stopped_and_a_second_shutdown_
 
 
 @pytest.mark.parametrize("turns", range(8))
-async def test_a_cancelled_start_releases_everything(turns: int) -> None:
+async def test_a_cancelled_start_releases_everything(turns: int, canceller) -> None:
     async with memory_cluster(0) as cluster:
         disk = cluster.disk("n1")
-        starting = asyncio.ensure_future(
+        starting = canceller.start(
             Raft.start(
                 "n1",
                 storage=MemoryLogStorage(disk),
@@ -219,7 +219,7 @@ async def test_a_cancelled_start_releases_everything(turns: int) -> None:
         )
         for _ in range(turns):
             await asyncio.sleep(0)
-        starting.cancel()
+        canceller.cancel(starting)
         done = (await asyncio.gather(starting, return_exceptions=True))[0]
         if isinstance(done, Raft):
             await done.shutdown()
@@ -256,7 +256,8 @@ async def test_a_job_that_shuts_its_own_node_down_does_not_delay_that() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_a_cancelled_start_waits_until_an_adapter_has_stopped_opening() -> None:
+@pytest.mark.parametrize("way", ["open_raft", "Raft.start"])
+async def test_a_cancelled_start_waits_until_an_adapter_has_stopped_opening(way: str, canceller) -> None:
     events = []
 
     class Slow(KvStateMachine):
@@ -270,7 +271,19 @@ async def test_a_cancelled_start_waits_until_an_adapter_has_stopped_opening() ->
         async def close(self) -> None:
             events.append("closed")
 
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(5):
-            await open_raft("n1", storage="memory:", network="memory:slow", state_machine=Slow())
+    async with memory_cluster(0) as cluster:
+        if way == "open_raft":
+            starting = open_raft("n1", storage="memory:", network="memory:slow", state_machine=Slow())
+        else:
+            starting = Raft.start(
+                "n1",
+                storage=MemoryLogStorage(cluster.disk("n1")),
+                snapshots=MemorySnapshotStorage(cluster.disk("n1")),
+                state_machine=Slow(),
+                network=MemoryNetworkFactory(cluster.name, "n1"),
+            )
+        task = canceller.start(starting)
+        await asyncio.sleep(5)
+        await canceller.end(task)
+    assert task.cancelled()
     assert events == ["stopped opening", "closed"]

@@ -354,13 +354,14 @@ async def test_a_waiting_worker_gets_an_abandoned_job_after_the_leader_has_died(
 
 
 @pytest.mark.virtual_time
-async def test_cancelled_takes_do_not_delay_a_waiting_worker():
+async def test_cancelled_takes_do_not_delay_a_waiting_worker(canceller):
     async with memory_cluster(1, machine=Served) as cluster:
         jobs = Served(await cluster.leader()).jobs
         (alive,) = await waiting(jobs, 1)
         for _ in range(10):
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(jobs.take(), 0.03)
+            task = canceller.start(jobs.take())
+            await asyncio.sleep(0.03)
+            await canceller.end(task)
         assert (await jobs.counts()).waiting == 1
         await jobs.put(Job(1))
         async with asyncio.timeout(work_queue.WAKE_SECONDS / 2):
@@ -369,16 +370,13 @@ async def test_cancelled_takes_do_not_delay_a_waiting_worker():
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
-async def test_a_take_that_is_cancelled_at_any_step_uses_no_attempt():
+async def test_a_take_that_is_cancelled_at_any_step_uses_no_attempt(canceller):
     async with memory_cluster(3, machine=Served) as cluster:
         jobs = Served(await cluster.leader()).jobs
         await jobs.put(Job(1), max_attempts=1)
         await jobs.put(Job(2))
         for steps in range(100):
-            task = asyncio.ensure_future(jobs.take(visibility_timeout=1))
-            for _ in range(steps):
-                await asyncio.sleep(0)
-            await cancel([task])
+            task = await canceller.end_after(steps, jobs.take(visibility_timeout=1))
             if not task.cancelled():
                 break
             await asyncio.sleep(2)
@@ -388,15 +386,16 @@ async def test_a_take_that_is_cancelled_at_any_step_uses_no_attempt():
 
 
 @pytest.mark.virtual_time
-async def test_a_cancelled_take_ends_although_the_cluster_has_no_majority():
+async def test_a_cancelled_take_ends_although_the_cluster_has_no_majority(canceller):
     async with memory_cluster(3, machine=Served) as cluster:
         leader = await cluster.leader()
-        tasks = await waiting(Served(leader).jobs, 1)
+        task = canceller.start(Served(leader).jobs.take())
+        await asyncio.sleep(1)
         for other in [each for each in cluster.rafts if each != leader.id]:
             await cluster.kill(other)
         async with asyncio.timeout(work_queue.WITHDRAW_SECONDS + 0.1):
-            await cancel(tasks)
-        assert tasks[0].cancelled()
+            await canceller.end(task)
+        assert task.cancelled()
 
 
 def test_an_interrupted_take_gives_its_job_back():

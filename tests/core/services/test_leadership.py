@@ -99,7 +99,7 @@ async def test_tokens_grow_from_one_leadership_to_the_next() -> None:
         assert await _token_of(target) > first
 
 
-async def test_cancelling_the_caller_is_not_taken_for_a_lost_lease() -> None:
+async def test_cancelling_the_caller_is_not_taken_for_a_lost_lease(canceller) -> None:
     async with memory_cluster(1) as cluster:
         leader = await cluster.leader()
 
@@ -107,9 +107,9 @@ async def test_cancelling_the_caller_is_not_taken_for_a_lost_lease() -> None:
             async with leader.leadership():
                 await asyncio.sleep(3600)
 
-        task = asyncio.ensure_future(body())
+        task = canceller.start(body())
         await asyncio.sleep(1)
-        task.cancel()
+        canceller.cancel(task)
         with pytest.raises(asyncio.CancelledError):
             await task
 

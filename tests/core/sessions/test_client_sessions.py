@@ -174,14 +174,11 @@ def test_the_floor_stays_below_the_oldest_write_that_waits() -> None:
     assert (serials.floor, serials.ahead) == (3, 0)
 
 
-async def test_a_cancelled_write_blocks_no_later_one() -> None:
+async def test_a_cancelled_write_blocks_no_later_one(canceller) -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
         async with leader.open_session() as session:
-            task = asyncio.ensure_future(session.write(Add(1)))
-            await asyncio.sleep(0)
-            task.cancel()
-            await asyncio.wait([task])
+            await canceller.end_after(1, session.write(Add(1)))
             await session.write(Add(10))
             assert isinstance(
                 await outcome(leader.write(Add(1), session=SessionSerial(session.ref, 1))), ResultForgotten

@@ -7,6 +7,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from cancelling import ScopeCanceller
 from library_nodes import cluster
 
 from raftkit_core.errors import ConfigError, OutcomeUnknown
@@ -41,18 +42,21 @@ async def lock(client: Client) -> None:
 @pytest.mark.parametrize(
     ("kind", "use"), [(HttpClusterClient, write), (Client, write), (Client, keep_a_session), (Client, lock)]
 )
-async def test_a_close_cancelled_at_any_step_leaves_no_task_and_no_connection(tmp_path: Path, kind, use) -> None:
+async def test_a_close_cancelled_at_any_step_leaves_no_task_and_no_connection(
+    tmp_path: Path, kind, use, canceller
+) -> None:
     async with cluster(tmp_path, machine="kv") as nodes:
         for steps in count(1):
             client = await kind([nodes.urls["n1"]]).__aenter__()
             http = client._http()
             await use(client)
-            closing = asyncio.create_task(client.__aexit__(None, None, None))
+            closing = canceller.start(client.__aexit__(None, None, None))
             for _ in range(steps):
                 await asyncio.sleep(0)
-            was_running = closing.cancel()
-            await asyncio.wait([closing])
-            assert closing.cancelled() == was_running, steps
+            was_running = not closing.done()
+            await canceller.end(closing)
+            # A scope does not cancel a task whose last await has ended already.
+            assert closing.cancelled() == was_running or isinstance(canceller, ScopeCanceller), steps
             assert (http.closed, tasks_of_clients()) == (True, set()), steps
             with pytest.raises(ConfigError, match="not open"):
                 await write(client)

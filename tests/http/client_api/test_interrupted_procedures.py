@@ -63,11 +63,10 @@ def test_a_slow_clean_up_finishes_and_no_command_is_repeated(journal):
 
 
 @pytest.mark.parametrize("journal", ["blocking client"], indirect=True)
-async def test_a_cancelled_await_is_not_repeated_either(journal):
-    task = asyncio.create_task(transfer := journal.transfer())
+async def test_a_cancelled_await_is_not_repeated_either(journal, canceller):
+    task = canceller.start(transfer := journal.transfer())
     await journal.notes().until(lambda lines: "debit" in lines)
-    task.cancel()
-    await asyncio.wait([task])
+    await canceller.end(task)
     with pytest.raises(ConfigError, match="ran in part"):
         transfer.result(timeout=5)
 

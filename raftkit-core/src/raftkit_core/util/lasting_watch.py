@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkit_core.errors import ConfigError
-from raftkit_core.util.tasks import as_future
+from raftkit_core.util.tasks import as_future, clean_up
 
 T = TypeVar("T")
 
@@ -62,14 +62,19 @@ class LastingWatch(AsyncGenerator[T, None]):
         self._ready.clear()
         if reading is not None:
             reading.cancel()
-            await asyncio.wait([reading])
         if self._batches is not None:
-            await self._batches.aclose()
+            await clean_up(_close_after(reading, self._batches))
 
     def __del__(self) -> None:
         if self._reading is not None:
             with suppress(RuntimeError):  # the event loop is closed
                 self._reading.get_loop().call_soon_threadsafe(self._reading.cancel)
+
+
+async def _close_after(reading: asyncio.Future[Any] | None, batches: AsyncGenerator[Any, None]) -> None:
+    if reading is not None:
+        await asyncio.wait([reading])
+    await batches.aclose()
 
 
 __all__ = ["LastingWatch"]

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from raftkit_core.errors import AddressInUse, ConfigError, Unreachable
 from raftkit_core.types.ids import NodeId
+from raftkit_core.util.tasks import clean_up
 from raftkit_http.server.app import HttpServer
 
 SILENT_SECONDS = 0.5
@@ -39,7 +40,7 @@ class StartingServer:
         finally:
             self._starts -= 1
             if not self._starts:
-                await self.stop()
+                await clean_up(self.stop())
 
     async def stop(self) -> None:
         """Release the address. Idempotent."""
