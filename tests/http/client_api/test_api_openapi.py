@@ -42,6 +42,7 @@ VALUES = {
     "wait_ms": "10",
     "ttl_ms": "1000",
     "lease": "0",
+    "key": "greeting",
     "keys": "1",
     "timeout_ms": "900",
 }
