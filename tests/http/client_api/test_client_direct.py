@@ -24,6 +24,7 @@ from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import Client, SyncClient
 from raftkit_http.client import pipeline, thread_sockets
 from raftkit_http.client.credentials import Credentials
+from raftkit_http.client.known_cluster import KnownCluster
 from raftkit_http.client.links import DirectLink, WebSocketLink
 from raftkit_http.routes import websocket
 from raftkit_http.routes.frames import FrameServer
@@ -147,7 +148,7 @@ async def test_tls_and_a_token_go_through_both_kinds_of_socket(tmp_path, hops):
         assert len(hops) <= 1, "after it has looked up the leader, a client makes one call on its loop"
         with pytest.raises(AccessDenied):
             await asyncio.to_thread(guest.kv_put, "k", b"v")
-        stranger = thread_sockets.ThreadSockets({}, Credentials())
+        stranger = thread_sockets.ThreadSockets({}, Credentials(), KnownCluster())
         address = connection_of(client).address
         refusal = await asyncio.to_thread(stranger.ask, url, "reads", "stale", "k", 30, lambda _: address)
         assert "CERTIFICATE_VERIFY_FAILED" in str(refusal)

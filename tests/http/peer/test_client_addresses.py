@@ -37,6 +37,6 @@ async def test_every_node_knows_where_clients_reach_the_others() -> None:
             metrics = await node.wait(30).metrics(is_known, "the addresses for clients")
             known = {name: member.client for name, member in metrics.membership.membership.nodes.items()}
             assert known == {**clients, "n3": "http://n3.example:80"}, "one that was given stays"
-        async with Client([clients["n1"]]) as client:
+        async with Client([clients["n1"]], discover=False) as client:
             for name in ("n1", "n2"):
                 await client.trigger_snapshot(clients[name])

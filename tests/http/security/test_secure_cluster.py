@@ -24,7 +24,6 @@ from raftkit_core.errors import AccessDenied, ConfigError
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
-from raftkit_http.client import base as client_module
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.peer import network as network_module
 
@@ -147,12 +146,7 @@ async def test_a_client_with_a_token_does_not_learn_unencrypted_addresses(monkey
         endpoints.learn([MemberStatus(id="n2", node=Node(address), voter=True)])
     assert endpoints.order() == ["http://127.0.0.1:7401", "https://10.0.0.3:7401"]
 
-    class NoNetwork:
-        """A stub for the HTTP session. Any request through it would fail the test."""
-
-        async def close(self) -> None: ...
-
-    monkeypatch.setattr(client_module, "make_session", lambda credentials: NoNetwork())
+    monkeypatch.setattr("aiohttp.ClientSession._request", None)  # any request would fail the test
     async with Client(["http://127.0.0.1:7401"], token="t") as client:
         with pytest.raises(ConfigError, match="unencrypted"):
             await client.status_of("http://10.0.0.2:7401")

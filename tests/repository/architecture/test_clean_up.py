@@ -28,6 +28,7 @@ IN_NO_TASK_OF_THE_APPLICATION = {
     "damage/checks.py check_snapshot: source.close",
     "services/peer_rpc.py _install: sink.abort",
     "client/base.py _disconnect: asyncio.wait",
+    "client/base.py _disconnect: proofs_of(session).close",
     "client/base.py _disconnect: session.close",
     "client/links.py close: self._socket.close",
     "client/pipeline.py _run: self._link.close",

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Any, ClassVar, Literal, TypeVar
 
-from msgspec import to_builtins
+from msgspec import Struct, to_builtins
 
 from raftkit_core.admin.status import (
     GroupsStatus,
@@ -36,6 +36,13 @@ Consistency = Literal["linearizable", "lease", "stale"]
 SESSIONS_SHOWN = 1000
 LINES_SHOWN = 10
 """Default number of lock names in a list of holders and waiters."""
+
+
+class SavedCluster(Struct, frozen=True):
+    """The cluster of a context, and the learnt addresses that have shown that they lead to it."""
+
+    mark: str = ""
+    proven: list[str] = []
 
 
 class ClusterClient(LockClient, ABC):
@@ -189,6 +196,13 @@ class ClusterClient(LockClient, ABC):
 
     def remember(self, addresses: Sequence[str]) -> None:
         """Also try these addresses if the given endpoints do not answer."""
+
+    async def _saved_cluster(self, seconds: float) -> SavedCluster:
+        """Return what a later client needs to recognise the cluster, after asking the members for up to ``seconds``."""
+        return SavedCluster()
+
+    def _restore_cluster(self, saved: SavedCluster) -> None:
+        """Call this after :meth:`remember`."""
 
     @abstractmethod
     async def write(self, command: Any) -> Any:

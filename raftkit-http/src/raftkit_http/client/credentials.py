@@ -76,8 +76,8 @@ class Credentials:
             self._system_tls = ca_context(None)
         return self.tls()
 
-    def headers(self) -> dict[str, str]:
-        token = self.token()
+    def headers(self, *, has_token: bool = True) -> dict[str, str]:
+        token = self.token() if has_token else None
         return self._group | ({} if token is None else {"Authorization": _Secret(f"Bearer {token}")})
 
     @property

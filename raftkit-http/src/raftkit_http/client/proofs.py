@@ -1,0 +1,144 @@
+"""Asks learnt addresses which cluster they lead to, before a request uses them. ``known_cluster`` has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import count
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import aiohttp
+import msgspec
+
+from raftkit_core.errors import ConfigError
+from raftkit_http.client.endpoints import normalize
+from raftkit_http.client.known_cluster import NO_CLUSTER, OTHER_CLUSTER, KnownCluster, Shown
+from raftkit_http.protocol.schema import MARK_HEADER, MAX_ANSWER_BYTES, cluster_mark
+
+PROOF_SECONDS = 3.0
+"""The time for one request, with its connection."""
+GIVEN_SECONDS = 1.5
+"""The same at a given address, which a call has usually tried in vain just before."""
+PROVE_AGAIN_SECONDS = 30.0
+STATUS_PATH = "/v1/status"
+
+Options = Callable[[str, bool], dict[str, Any]]
+"""Returns aiohttp's options for a request to an endpoint, with or without the token."""
+
+
+class _Cluster(msgspec.Struct):
+    cluster: str
+    cluster_id: str | None = None
+
+
+class _Status(msgspec.Struct):
+    data: _Cluster
+
+
+def mark_in(status: bytes) -> str:
+    """Return the mark in the body of a status. Raises: MsgspecError."""
+    found = msgspec.json.decode(status, type=_Status).data
+    return cluster_mark(found.cluster_id, found.cluster)
+
+
+def _endpoint_of(message: aiohttp.ClientRequest | aiohttp.ClientResponse) -> str:
+    return normalize(f"{message.url.scheme}://{message.url.host_subcomponent}:{message.url.port}")
+
+
+async def _body_of(response: aiohttp.ClientResponse) -> bytes:
+    """Return the body, cut after ``MAX_ANSWER_BYTES``."""
+    try:
+        return await response.content.readexactly(MAX_ANSWER_BYTES)
+    except asyncio.IncompleteReadError as end:
+        return end.partial
+
+
+class Proofs:
+    """The proofs of one HTTP session, at most one at a time for each address. The owner must close it."""
+
+    session: aiohttp.ClientSession
+
+    def __init__(self, cluster: KnownCluster, options: Options) -> None:
+        self.cluster = cluster
+        self._options = options
+        self._running: dict[str, asyncio.Task[str | None]] = {}
+        self._steps = count(1)
+        self._opened: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+        """For each connection to an older node, a step at which it was open."""
+        self._proven: dict[str, int] = {}
+        """For each older node, the step at which its last successful proof began."""
+        self._tried_at: dict[str, float] = {}
+
+    async def prepare(self, request: aiohttp.ClientRequest, connection: object) -> str | None:
+        """Name the cluster in a request to a learnt address. Returns why the request must not be sent, or None."""
+        endpoint = _endpoint_of(request)
+        while (expected := self.cluster.expected(endpoint)) is not None:
+            if expected.mark and expected.checks:
+                request.headers[MARK_HEADER] = expected.mark
+                return None
+            opened = self._opened.setdefault(connection, next(self._steps))
+            if expected.mark and self._proven.get(endpoint, 0) > opened:
+                break
+            await asyncio.wait([proof := self._start(endpoint)])
+            if (reason := NO_CLUSTER if proof.cancelled() else proof.result()) is not None:
+                return reason
+        del request.headers[MARK_HEADER]
+        return None
+
+    def check(self, response: aiohttp.ClientResponse) -> str | None:
+        """Record the mark of a response. Returns why the response must not be used, or None."""
+        endpoint = _endpoint_of(response)
+        mark, expected = response.headers.get(MARK_HEADER), response.request_info.headers.get(MARK_HEADER)
+        if mark is not None or expected is not None:
+            self.cluster.heard(endpoint, None if mark is None else Shown(mark, checks=True))
+        return None if expected in (None, mark) else OTHER_CLUSTER if mark else NO_CLUSTER
+
+    def prove_ahead(self, endpoints: Iterable[str]) -> None:
+        """Begin the proofs that these addresses still lack. Only a proven address can show the way after a recovery."""
+        now = asyncio.get_running_loop().time()
+        self._tried_at = {each: at for each, at in self._tried_at.items() if now - at < PROVE_AGAIN_SECONDS}
+        for endpoint in endpoints:
+            if self.cluster.is_unproven(endpoint) and endpoint not in self._tried_at:
+                self._tried_at[endpoint] = now
+                self._start(endpoint)
+
+    async def wait(self, seconds: float) -> None:
+        if self._running:
+            await asyncio.wait(self._running.values(), timeout=seconds)
+
+    async def close(self) -> None:
+        if running := [proof for proof in self._running.values() if proof.cancel()]:
+            await asyncio.wait(running)
+
+    def _start(self, endpoint: str) -> asyncio.Task[str | None]:
+        if endpoint not in self._running:
+            self._running[endpoint] = asyncio.Task(self._prove(endpoint), name=f"proof of {endpoint}")
+        return self._running[endpoint]
+
+    async def _prove(self, endpoint: str) -> str | None:
+        began = next(self._steps)
+        try:
+            if (reason := await self.cluster.prove(endpoint, self._ask)) is None:
+                self._proven = {each: step for each, step in self._proven.items() if self.cluster.expected(each)}
+                self._proven[endpoint] = began
+            return reason
+        finally:
+            del self._running[endpoint]
+
+    async def _ask(self, endpoint: str) -> bool:
+        """Return whether the node has said which cluster it is in. Only an older one gets the token for that."""
+        expected = self.cluster.expected(endpoint)
+        is_older = expected is not None and not expected.checks
+        seconds = GIVEN_SECONDS if expected is None else PROOF_SECONDS
+        with suppress(aiohttp.ClientError, OSError, ConfigError, msgspec.MsgspecError, RecursionError):
+            for path in [STATUS_PATH] if is_older else ["/livez", STATUS_PATH]:
+                options = self._options(endpoint, path == STATUS_PATH)
+                async with asyncio.timeout(seconds), self.session.get(endpoint + path, **options) as response:
+                    body = await _body_of(response)
+                if MARK_HEADER in response.headers:
+                    return True
+            self.cluster.heard(endpoint, Shown(mark_in(body), checks=False))
+            return True
+        return False
