@@ -93,7 +93,7 @@ def test_an_unknown_token_is_reported_with_its_file(raftkit: Any) -> None:
     assert raftkit.json("status", code=7)["error"]["hint"] == "name its file: --token-file FILE"
     Path("ops.token").write_text("raftkit_x\n")
     error = raftkit.json("--token-file", "ops.token", "status", code=7)["error"]
-    assert error["message"] == "the node does not know the token in ops.token"
+    assert error["message"] == "the node does not know the token in ops.token (from --token-file)"
     assert "raftkit token new NAME" in error["hint"]
 
 
