@@ -58,13 +58,13 @@ class Host:
         log = SegmentLog(self.disk) if isinstance(self.disk, SegmentDisk) else SimLogStorage(self.disk)
         return log, SimSnapshotStorage(self.disk), AdapterContext(self.name, clock=self.clock)
 
-    async def start(self):
+    async def start(self, config=None):
         self._network.powered_off.discard(self.name)
         self.process = f"{self.name}#{next(self._starts)}"
-        self.raft = await spawn(self.process, self._start())
+        self.raft = await spawn(self.process, self._start(config or self._cluster.config))
         self._engine = Inside(self.raft).engine
 
-    async def _start(self):
+    async def _start(self, config):
         log, snapshots, _ = self.store()
         self.machine = self.make_machine()
         self.machine.note_run = self.note_run  # for the shop, whose methods see no context variables
@@ -74,7 +74,7 @@ class Host:
             snapshots=snapshots,
             state_machine=self.machine,
             network=HttpNetworkFactory(HttpSettings.parse(f"{self.url}?etcd_api=true", Security())),
-            config=self._cluster.config,
+            config=config,
             clock=self.clock,
             entropy=Random(self._random.random()),
         )
@@ -119,6 +119,8 @@ class Cluster:
             for name, make_machine in zip(("n1", "n2", "n3", "n4"), plan.machines, strict=True)
         ]
         self.members = self.hosts[:3]
+        self.strangers = set()
+        """The hosts on which a second cluster runs."""
         self.burials = []
         """The tasks that end what is left of crashed nodes."""
 
@@ -129,7 +131,7 @@ class Cluster:
     @property
     def leader(self):
         """The host whose node leads in the highest term, or None."""
-        leaders = [host for host in self.running if host.raft.is_leader]
+        leaders = [host for host in self.running if host.raft.is_leader and host not in self.strangers]
         return max(leaders, key=lambda host: Inside(host.raft).engine.vote.leader_id, default=None)
 
     def is_healthy(self):

@@ -5,14 +5,18 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from raftkit_cli.remote.backups import Backup
 from raftkit_core.offline import recover as recovery
 from raftkit_core.offline.machine import standing_of
 from raftkit_core.offline.seed import inspect, seed_cluster
 from raftkit_core.offline.store import open_store
+from raftkit_http import Client
+from suites.client_simulation.cluster import spawn
 from suites.client_simulation.history import Founding
 from suites.client_simulation.scenes import names, others, victim
-from suites.client_simulation.world import RECOVERY_SECONDS
+from suites.client_simulation.world import RECOVERY_SECONDS, User
 
 
 async def insist(world, what, attempt):
@@ -77,7 +81,7 @@ async def recover(world):
         await _grow_from(world, survivor, kept_until=kept_until)
 
 
-async def replace_member(world):
+async def replace_member(world, old=None):
     """Add the spare host, at first while it is down, and remove a member."""
     cluster, operator = world.cluster, world.operator
     async with world.fault("replace_member"):
@@ -88,12 +92,65 @@ async def replace_member(world):
         await new.start()
         await world.sleep(0, 3)
         await insist(world, "add", lambda: operator.client.add_learner(new.name, new.node))
-        old = victim(world)
+        old = old or victim(world)
         cluster.members = [*others(world, old), new]
         await insist(world, "change", lambda: operator.client.change_membership(names(cluster.members)))
         await world.sleep(0, 5)
         await old.stop()
         old.wipe()
+
+
+async def take_over_address(world):
+    """A second cluster takes over a removed member's address, which a client has learnt and still remembers.
+
+    The client may follow a cluster with the same name while no given node answers. So either the name differs, or the
+    given node stays within reach.
+    """
+    old = victim(world)
+    given = world.random.choice(others(world, old))
+    is_cut_off = world.random.random() < 0.5
+    visitor = User(world, "visitor")
+    ready, go = asyncio.Event(), asyncio.Event()
+
+    async def cluster_of_a_write(client):
+        async with client.open_session() as session:
+            return session.ref.cluster_id
+
+    async def visit():
+        async with Client([given.url], timeout=3) as client:
+            while old.url not in client.learned():
+                await visitor.call("settle", client.status())
+            async with client.lock("visit"):  # it finds the leader
+                await asyncio.sleep(1)
+            ready.set()
+            await go.wait()
+            for _ in range(3):
+                await visitor.call("visit", cluster_of_a_write(client), wanted=given.raft.cluster_id)
+                await visitor.call("visit", _cluster_of_a_read(client), wanted=given.raft.cluster_id)
+
+    visiting = spawn(visitor.name, visit())
+    try:
+        await world.eventually(ready.is_set, "the visitor's first lock")
+        await replace_member(world, old)
+        async with world.fault("take_over_address"):
+            # For the others it is a given address, which they would trust.
+            world.network.partition([old.name], [*names(world.users), "operator", "balancer"])
+            if is_cut_off:
+                world.network.partition([visitor.name], names(world.cluster.members))
+            await old.start(replace(world.cluster.config, cluster="other") if is_cut_off else None)
+            world.cluster.strangers.add(old)
+            await old.raft.initialize({old.name: old.node})
+            go.set()
+            await visiting
+            world.cluster.strangers.clear()
+            await old.stop()
+            old.wipe()
+    finally:
+        visiting.cancel()
+
+
+async def _cluster_of_a_read(client):
+    return (await client.status()).cluster_id
 
 
 async def replace_data(world, host=None):

@@ -165,6 +165,7 @@ class Plan:
             random.choice(QUIET_PERIODS),
         ]
         random.shuffle(self.scenes)
+        self.scenes += [operations.take_over_address] * (random.random() < 0.4)
 
     async def ending(self, world):
         await asyncio.sleep(SETTLING_SECONDS + 3)
@@ -177,6 +178,7 @@ class Plan:
         needed = Counter(COVERAGE | (COVERAGE_OF_KEYS if self.has_keys else COVERAGE_OF_THE_CLASS))
         needed["ids of other clusters"] = int(operations.rebuild in self.scenes)
         needed["added learners"] = self.scenes.count(operations.replace_member)
+        needed["visits"] = self.scenes.count(operations.take_over_address)
         return needed
 
     def __str__(self):

@@ -28,3 +28,11 @@ def ids_of_other_clusters_are_refused(history):
             if call.ok and call.result is not False:
                 raise Violation("a cluster has accepted the id of another", issuing, call)
             yield "ids of other clusters"
+
+
+@rule
+def clients_stay_with_their_cluster(history):
+    for call in history.of("visit"):
+        if call.ok and call.result != call.wanted:
+            raise Violation("another cluster has served a call", call)
+        yield "visits"
