@@ -3,6 +3,7 @@
 from base64 import b64encode
 
 import aiohttp
+import changing_validators as till
 import pytest
 from generated_arguments import Custom, Everywhere, OnLeader
 from library_nodes import cluster, encode
@@ -47,6 +48,23 @@ async def test_every_node_recognises_a_retry_and_refuses_another_command(tmp_pat
                 await post(url, session, "/v1/commands/cancel", {"json": {"order": {"item": "bolt"}}})
                 == "SERIAL_REUSED"
             )
+
+
+@pytest.mark.parametrize("machine", [till.Everywhere, till.OnLeader, till.Custom])
+@pytest.mark.parametrize("fields", [{}, {"reference": "a"}], ids=["generated id", "given id"])
+async def test_a_validator_that_changes_the_request_changes_no_checksum(tmp_path, machine, fields):
+    async with cluster(tmp_path, 1, machine, storage="memory:") as nodes, Client([url := nodes.urls["n1"]]) as client:
+        session = await client.open_session()
+        requests = [till.request_for(machine, fields | {"details": {"cents": cents}}) for cents in (500, 500, 900)]
+        results = [await post(url, session, path, {"json": body}) for path, body in requests]
+        assert results == [500, 500, "SERIAL_REUSED"]
+
+
+async def test_a_write_in_a_session_without_a_command_is_refused(tmp_path):
+    async with cluster(tmp_path, 1, Custom, storage="memory:") as nodes, Client([url := nodes.urls["n1"]]) as client:
+        session = await client.open_session()
+        for body, code in ({}, "BAD_REQUEST"), ({"put": {"key": "a", "value": "b"}}, "NOT_FOUND"):
+            assert await post(url, session, "/v1/write", {"json": body}) == code
 
 
 async def test_a_frame_is_recognised_in_a_frame_and_in_a_post(tmp_path):
