@@ -15,8 +15,10 @@ from decimal import Decimal
 from functools import cache
 from typing import Any, NoReturn
 
+import msgspec
+
 from raftkit_cli.invocation.failures import CliError
-from raftkit_core.types.methods import DEFINITIONS, MethodInfo, ParameterInfo
+from raftkit_core.types.methods import DEFINITIONS, PARTIAL, MethodInfo, ParameterInfo
 from raftkit_core.types.units import parse_duration_s
 
 Schema = Mapping[str, Any]
@@ -175,6 +177,15 @@ def exact_float(text: str) -> float:
     raise ValueError(f"the number {text[:60]} would become {number}; write a decimal in double quotes")
 
 
+def _as_written(text: str) -> float | msgspec.Raw:
+    """Leave it to the node to read a number that has more digits than its float. Raises: ValueError."""
+    number = _finite(text)
+    with suppress(ArithmeticError):  # an exponent that no decimal has
+        if (exact := Decimal(text)).compare_total(Decimal(repr(number))):
+            return msgspec.Raw(f"{exact:e}")
+    return number
+
+
 class Number(str):
     """A number with a fraction or an exponent, as it was written."""
 
@@ -187,10 +198,11 @@ def with_numbers(
     data: Any,
     choices: Sequence[Schema],
     definitions: Mapping[str, Schema],
-    untyped: Callable[[str], float] = exact_float,
+    untyped: Callable[[str], Any] = exact_float,
 ) -> Any:
     """Give each number in ``data`` the JSON form of its declared type: a decimal becomes text, which keeps its digits.
-    ``untyped`` reads a :class:`Number` whose type is in doubt. Raises: ValueError."""
+    ``untyped`` reads a :class:`Number` whose type is in doubt, unless only the node knows that type. Raises:
+    ValueError."""
 
     def inner(key: str | int, each: Any) -> Any:
         if type(each) not in (Number, dict, list) and not (
@@ -199,11 +211,21 @@ def with_numbers(
             return each
         return with_numbers(each, choices_at(key, choices, definitions), definitions, untyped)
 
+    if any(PARTIAL in each for each in choices):
+        untyped = _as_written
     if type(data) is dict:
+        if data.keys() == {"maxlen", "items"} and set(map(kind_of, choices)) - {"null"} == {"array"}:  # a deque
+            return data | {"items": with_numbers(data["items"], choices, definitions, untyped)}
         if len(choices) > 1:
-            choices = [each for each in choices if may_describe(each, data)]
+            choices = [each for each in choices if may_describe(each, data)] or choices
+        if described := [each for each in choices if _has_fields(each, data)]:
+            choices = described
+        elif choices:  # a validator or a root model may take another form
+            untyped = _as_written
         return {name: inner(name, each) for name, each in data.items()}
     if type(data) is list:
+        if len(choices) > 1:
+            choices = [each for each in choices if _has_tag(each, data)] or choices
         return [inner(at, each) for at, each in enumerate(data)]
     if type(data) not in (Number, int):
         return data
@@ -228,6 +250,18 @@ def may_describe(choice: Schema, record: Mapping[str, Any]) -> bool:
         if len(tags) == 1 and name in record and str(record[name]) != str(tags[0]):
             return False
     return all(name in record for name in choice.get("required", ()))
+
+
+def _has_tag(choice: Schema, items: list[Any]) -> bool:
+    """Whether an array begins with the tag of this member of a union, if that has one."""
+    tags = (choice.get("prefixItems") or [{}])[0].get("enum", ())
+    return len(tags) != 1 or items[:1] == list(tags)
+
+
+def _has_fields(choice: Schema, record: Mapping[str, Any]) -> bool:
+    """Whether ``choice`` is an object that declares or allows every field of ``record``."""
+    is_open = "properties" not in choice or choice.get("additionalProperties")
+    return kind_of(choice) in ("object", "any") and bool(is_open or record.keys() <= choice["properties"].keys())
 
 
 def choices_at(key: str | int, choices: Sequence[Schema], definitions: Mapping[str, Schema]) -> list[Schema]:
