@@ -166,7 +166,7 @@ class Losses(Reading):
     def find(self, given: Any, restored: Any) -> str | None:
         """Describe the first piece of data in ``given`` that is missing or changed in ``restored``; None if nothing is
         lost."""
-        if type(given) in PLAIN and given == restored:
+        if type(given) in ATOMS and given == restored:
             return None
         record, other = record_type(type(given)), record_type(type(restored))
         if record is not None and other is not None:
@@ -302,7 +302,7 @@ def _is_converted(given: Any, restored: Any) -> bool:
 def used_data(value: Any) -> Any:
     """Return ``value`` as it is encoded, but without the fields that have their defaults. A release that adds such a
     field thus gives the same data."""
-    if type(value) in PLAIN:
+    if type(value) in ATOMS:
         return value
     if (record := record_type(type(value))) is None:
         if isinstance(value, dict):
@@ -312,16 +312,16 @@ def used_data(value: Any) -> Any:
         return list(map(used_data, value)) if isinstance(value, list | tuple | deque) else value
     kind: Any = type(value)
     positions, defaults = _positions_and_defaults(kind)
-    given = models.given_fields(value) if record.is_model else record.fields.values()
-    fields = {encoded: (name, getattr(value, name, msgspec.UNSET)) for encoded, name in record.fields.items()}
+    given = models.given_fields(value) if record.is_model else None
     data = {
-        encoded: used_data(each)
-        for encoded, (name, each) in fields.items()
-        if each is not msgspec.UNSET and (not _is_same(each, defaults[name]) if name in defaults else name in given)
+        encoded: each if type(each) in ATOMS else used_data(each)
+        for encoded, name in record.fields.items()
+        if (each := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET
+        and (not _is_same(each, defaults[name]) if name in defaults else given is None or name in given)
     }
     if positions:
         last = max((at for at, encoded in enumerate(positions) if encoded in data), default=-1)
-        items = [used_data(fields[encoded][1]) for encoded in positions[: last + 1]]
+        items = [used_data(getattr(value, record.fields[encoded], msgspec.UNSET)) for encoded in positions[: last + 1]]
         return items if record.tag is None else [record.tag, *items]
     if record.is_model:
         data |= used_data(models.extras_of(value) or {})
@@ -381,6 +381,6 @@ def unknown_field(data: Any, decoded: Any) -> str | None:
             unfit = (each for each in data if all(unknown_field(each, other) for other in decoded))
             pairs = (("item", each, next(iter(decoded))) for each in unfit)
     for name, inner, decoded_inner in pairs:
-        if type(inner) not in PLAIN and (path := unknown_field(inner, decoded_inner)) is not None:
+        if type(inner) not in ATOMS and (path := unknown_field(inner, decoded_inner)) is not None:
             return f"{name!s:.60}.{path}"
     return None
