@@ -1,7 +1,8 @@
 """``update()`` assigns many keys in batches. That must equal assigning them one by one, as earlier releases do."""
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from contextvars import copy_context
+from dataclasses import dataclass, field, make_dataclass
 
 import pytest
 from class_forms import both_forms
@@ -11,6 +12,8 @@ from core.replicated.working_copies import Leader, machine_of, no_checkpoints
 from raftkit_core import Config, NotUnique, Replicated, command, index, query
 from raftkit_core.errors import BadCommand, ConfigError
 from raftkit_core.replicated.encoding.values import CALL_STEP_ITEMS
+from raftkit_core.replicated.machine import machine_type
+from raftkit_core.system.machine import VALUES_LEVEL
 from raftkit_core.testing import rehearse
 
 sizes = pytest.mark.parametrize("count", [CALL_STEP_ITEMS, CALL_STEP_ITEMS + 1, 3 * CALL_STEP_ITEMS])
@@ -117,3 +120,21 @@ async def test_the_hint_for_too_large_an_argument_is_to_split_it(kind):
         with pytest.raises(BadCommand, match="max_request_values") as refused:
             await kind(raft).change([0] * (Config().max_request_values + 1))
     assert "split" in refused.value.hint
+
+
+@pytest.mark.parametrize(("width", "pauses"), [(7, 0), (120, 2)])
+def test_a_commit_of_wide_records_takes_more_steps(width, pauses):
+    row = make_dataclass("Row", [(f"f{number}", int, 0) for number in range(width)])
+
+    class Sheet(Replicated):
+        rows: dict[int, row]
+
+        @command
+        def fill(self) -> None:
+            self.rows.update({number: row() for number in range(64)})
+
+    machine = machine_type(Sheet)()
+    call = Sheet.__raftkit__.methods["fill"].call((), {})
+    machine.system_level = VALUES_LEVEL
+    machine.reset()
+    assert len(copy_context().run(list, machine._applying_command(call))) == pauses
