@@ -15,6 +15,7 @@ from raftkit_core.types.locks import MAX_NAME_CHARS, MAX_VALUE_BYTES
 from raftkit_http.protocol.schema import MAX_MEMBERS, MSGPACK_TYPE
 from raftkit_http.routes.websocket import MAX_IN_FRAME
 from suites.limits import stored_data as data
+from suites.limits.decimal_class import MONTHS
 from suites.limits.loaded_class import Model, OnEveryNode
 from suites.limits.sending import pack
 from suites.limits.stored_data import VALUE
@@ -114,8 +115,8 @@ FEED = Case(path="/v1/state/changes?follow=0", outcomes=(200, 400), **OF_RECORDS
 """A class that runs on every node has no feed."""
 
 
-def correction(check, **_):
-    return {"path": ["corrected"], "json": msgspec.json.encode(dict(enumerate(ROWS))).decode(), "check": check}
+def correction(check, rows=ROWS, **_):
+    return {"path": ["corrected"], "json": msgspec.json.encode(dict(enumerate(rows))).decode(), "check": check}
 
 
 def etcd_watch(prefix):
@@ -285,6 +286,31 @@ ROUTES = {
     "POST /v3/auth/authenticate": [Case({"password": "p" * 16_000}, outcomes=(400, 412))],
     "* /v3/{tail}": [Case(path="/v3/" + "a/" * 4000, outcomes=(501,))],
 }
+
+
+AMOUNTS = [msgspec.Raw(b"12.50")] * (VALUES - 16)
+LINES = [{"price": AMOUNTS[0], "weight": 1.5}] * len(ROWS)
+DECIMAL_CALLS = {
+    "put_forecasts": {"rows": [dict.fromkeys(MONTHS, AMOUNTS[0])] * (len(AMOUNTS) // (len(MONTHS) + 1))},
+    "put_lines": {"rows": LINES},
+    "ignore_amounts": {"rows": {"maxlen": VALUES, "items": [msgspec.Raw(b"1.234567890123450")] * len(AMOUNTS)}},
+    "ignore_floats": {"rows": AMOUNTS, "fee": 1.5},
+}
+DECIMAL_CORRECTION = Case(
+    lambda check, **_: correction(check, LINES), needs=(data.empty_attribute,), outcomes=(200, 400, 409)
+)
+DECIMAL_ROUTES = {
+    "POST /v1/write": [Case({"command": {"type": name, **body}}) for name, body in DECIMAL_CALLS.items()],
+    "POST /v1/commands/{method}": [Case(body, f"/v1/commands/{name}") for name, body in DECIMAL_CALLS.items()],
+    "POST /v1/check-command/{method}": [
+        Case(body, f"/v1/check-command/{name}") for name, body in DECIMAL_CALLS.items()
+    ],
+    "POST /v1/queries/{method}": [Case({"rows": AMOUNTS}, "/v1/queries/count")],
+    "POST /v1/read": [Case({"query": {"type": "count", "rows": AMOUNTS[:40_000]}})],  # its body is limited to 256 KiB
+    "POST /v1/state/preview": [DECIMAL_CORRECTION],
+    "POST /v1/state/correct": [DECIMAL_CORRECTION],
+}
+"""For ``decimal_class``. Each decimal is a JSON number, whose digits the node must look up."""
 
 
 def writes(commands):

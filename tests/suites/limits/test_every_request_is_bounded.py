@@ -30,6 +30,7 @@ from raftkit_http.routes.websocket import Frame
 from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 from suites.limits.metered_node import BUDGET_MIB, MeteredNode
 from suites.limits.rows import (
+    DECIMAL_ROUTES,
     FRAMES,
     ILLEGAL_SIZES,
     ROUTES,
@@ -49,6 +50,7 @@ STEP_SECONDS_MAX = Config().election_timeout_min_ms / 1000 / 2
 """No processor excuses more than half the election timeout. Make the request cheaper instead."""
 REQUEST_MIB = 128
 CLASSES = ("import:suites.limits.loaded_class:Loaded", "import:suites.limits.loaded_class:OnEveryNode")
+DECIMAL_CLASSES = ("Budget", "BudgetOnEveryNode")
 KV_MACHINES = ("kv", "sqlite-kv", "redis-kv")
 REACHES_KEYS = re.compile("kv|write|read|transaction|range|/if|lease|watch|snapshot|v1/status")
 """The routes and frames whose cost depends on the key-value machine."""
@@ -236,6 +238,15 @@ def legal(table):
 @pytest.mark.parametrize(("machine", "name", "case"), legal(ROUTES))
 async def test_the_largest_request(node_with, machine, name, case):
     await judge_request(node_with(machine), name, name, case)
+
+
+@needs_linux
+@pytest.mark.process
+@pytest.mark.parametrize("name", DECIMAL_ROUTES)
+@pytest.mark.parametrize("kind", DECIMAL_CLASSES)
+async def test_the_largest_request_with_decimals(node_with, kind, name):
+    for case in DECIMAL_ROUTES[name]:
+        await judge_request(node_with(f"import:suites.limits.decimal_class:{kind}"), case.path or name, name, case)
 
 
 @needs_linux
