@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copyreg
 import dis
 import sys
 from collections.abc import Callable
@@ -15,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from raftkit_core.errors import CommandRejected, IndexRefusal
+from raftkit_core.errors import CommandRejected, IndexRefusal, refusal_behind
 from raftkit_core.replicated.encoding.datatypes import SCALARS, convert, with_sorted_sets
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, Tracked
 from raftkit_core.util.escaping import escaped
@@ -28,6 +29,7 @@ _COLLECTIONS = 100
 _CLASSES = "<classes>"  # stored format
 _STANDARD = {each.__name__: each for each in SCALARS.values()}
 _CAUSES = 16
+_PICKLE_PROTOCOL = 4
 _MISTAKES = (AttributeError, NameError, AssertionError, NotImplementedError, RecursionError, MemoryError)
 """These are not refusals even if the application raises them itself."""
 _STANDARD_LIBRARY = (str(Path(dis.__file__).parent), "<frozen ")
@@ -99,6 +101,25 @@ def rebuilt(kind: type[Exception], refusal: CommandRejected, named: Callable[[st
         str(error)  # its __str__ may need an attribute that could not be sent
     except Exception:
         return None
+    copyreg.dispatch_table.setdefault(kind, _reduced)
+    return error
+
+
+def _reduced(error: BaseException) -> Any:
+    """Tell ``pickle`` and ``copy`` how to copy an exception. They would call the constructor with the ``args`` of a
+    rebuilt one, which are only its text, and drop its refusal. Any other is copied as its class says."""
+    if (refusal := refusal_behind(error)) is None:
+        return error.__reduce_ex__(_PICKLE_PROTOCOL)
+    return _restored, (type(error), error.args, vars(error), refusal)
+
+
+def _restored(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any], refusal: CommandRejected) -> Any:
+    """Pickles name this function."""
+    error = kind.__new__(kind)
+    error.args = args
+    vars(error).update(attributes)
+    error.__cause__ = error.__context__ = refusal  # a process pool replaces the cause with a traceback
+    copyreg.dispatch_table.setdefault(kind, _reduced)
     return error
 
 
