@@ -3,6 +3,7 @@ nodes."""
 
 from __future__ import annotations
 
+import os
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -97,6 +98,11 @@ class ApiMetrics:
         self._node.measured = measured
 
 
+def _has_created_series() -> bool:
+    """As prometheus_client decides for its own metrics."""
+    return os.environ.get("PROMETHEUS_DISABLE_CREATED_SERIES", "").lower() not in ("true", "1", "t")
+
+
 class Counts(Collector):
     """A counter with labels. With ``PROMETHEUS_MULTIPROC_DIR``, Prometheus's own ``Counter`` would write its values
     among those of the host program, whatever its registry."""
@@ -117,8 +123,9 @@ class Counts(Collector):
 
     def collect(self) -> Iterator[Metric]:
         family = CounterMetricFamily(self._name, self._help_text, labels=self._labels)
+        has_created = _has_created_series()
         for labels, count in self._counts.items():
-            family.add_metric(list(map(str, labels)), count, created=self._created[labels])
+            family.add_metric(list(map(str, labels)), count, created=self._created[labels] if has_created else None)
         yield family
 
 
@@ -139,7 +146,8 @@ class ProposalCollector(Collector):
             buckets=list(zip([*map(repr, _BUCKETS), "+Inf"], accumulate(self.counts), strict=True)),
             sum_value=self.sum_seconds,
         )
-        family.add_sample(f"{family.name}_created", {}, self._created)
+        if _has_created_series():
+            family.add_sample(f"{family.name}_created", {}, self._created)
         yield family
 
 
