@@ -39,6 +39,8 @@ class Blog(Replicated, run_on="leader"):
         self.by_status.of(("live", now))
         self.by_due.of(None)
         self.by_due.range(below=now)
+        self.by_due.range(above=..., below=now)
+        self.by_status.range(at_least=...)
         self.by_id.range(above=3, below=None)
         assert_type(self.by_tag.counts(), dict[str, int])
         assert_type(self.by_author.counts(), dict[str, int])
