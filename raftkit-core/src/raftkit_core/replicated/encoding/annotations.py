@@ -22,7 +22,10 @@ from typing import (
     get_type_hints,
 )
 
+from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.encoding import models
+
+NO_RECURSION = "declare Any for JSON data, or a dataclass that refers to itself for a tree"
 
 
 def unwrapped(annotation: Any) -> tuple[Any, list[Any]]:
@@ -90,7 +93,29 @@ def field_annotations(annotation: Any) -> dict[str, Any]:
 
 
 def with_model_unions(annotation: Any) -> Any:
-    """Replace each union of models in ``annotation`` by a class that stands for it."""
+    """Replace each union of models in ``annotation`` by a class that stands for it. Raises: ConfigError for a
+    recursive alias."""
+    try:
+        return _with_model_unions(annotation)
+    except RecursionError:
+        _check_aliases(annotation)
+        raise
+
+
+def _check_aliases(annotation: Any, within: tuple[Any, ...] = ()) -> None:
+    """Raises: ConfigError if a type alias in ``annotation`` contains itself."""
+    if type(alias := class_of(annotation)).__name__ == "TypeAliasType":
+        if alias in within:
+            raise ConfigError(
+                f"the type alias {alias.__name__} contains itself, which a replicated class does not support",
+                hint=NO_RECURSION,
+            ) from None
+        _check_aliases(alias.__value__, (*within, alias))
+    for each in get_args(annotation):
+        _check_aliases(each, within)
+
+
+def _with_model_unions(annotation: Any) -> Any:
     inner = unwrapped(annotation)[0]
     origin = get_origin(inner)
     arguments = get_args(inner)
@@ -99,7 +124,7 @@ def with_model_unions(annotation: Any) -> Any:
         others = tuple(each for each in members if each is not NoneType)
         if len(others) > 1 and all(map(models.is_model, others)):
             return models.union_of(others) | None if NoneType in members else models.union_of(others)
-    replaced = tuple(map(with_model_unions, arguments))
+    replaced = tuple(map(_with_model_unions, arguments))
     if all(map(is_, arguments, replaced)):
         return annotation
     found = reduce(or_, replaced) if origin in (Union, UnionType) else origin[replaced]
