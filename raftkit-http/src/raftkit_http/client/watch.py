@@ -31,6 +31,8 @@ from raftkit_core.types.kv import KvEvent
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import (
     CONNECT_SECONDS,
+    NO_FILES,
+    NO_FILES_HINT,
     Lost,
     NotSent,
     answer_of,
@@ -334,7 +336,7 @@ class Follower:
         tried = ", ".join(f"{endpoint} ({reason})" for endpoint, reason in self._reasons.items())
         return Unreachable(
             f"no node serves the watch: {tried}",
-            hint="look at: raftkit status",
+            hint=NO_FILES_HINT if NO_FILES in self._reasons.values() else "look at: raftkit status",
             outcome="not_applied",
             reason="no_node",
         )
