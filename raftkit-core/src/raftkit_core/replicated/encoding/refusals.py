@@ -11,7 +11,7 @@ from enum import Enum
 from pathlib import Path
 from threading import current_thread, main_thread
 from traceback import walk_tb
-from types import FrameType
+from types import FrameType, TracebackType
 from typing import Any
 
 import msgspec
@@ -145,7 +145,7 @@ def is_unexpected(error: BaseException) -> bool:
         last = last.tb_next
     frame = last.tb_frame
     is_own = frame in own or _module_of(frame).startswith("raftkit_core.recipes.")
-    return not is_own or dis.opname[frame.f_code.co_code[last.tb_lasti]] != "RAISE_VARARGS"
+    return not is_own or not _is_raise(last)
 
 
 def application_frames(stack: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
@@ -162,6 +162,33 @@ def application_frames(stack: list[tuple[FrameType, int]]) -> list[tuple[FrameTy
         if package == own_package or not ("site-packages" in file or "dist-packages" in file):
             found.append((frame, line))
     return found
+
+
+def application_traceback(error: BaseException) -> TracebackType | None:
+    """Return the traceback of a method's exception without raftkit's frames, unless the bug is in those."""
+    steps, step = [], error.__traceback__
+    while step is not None:
+        steps.append(step)
+        step = step.tb_next
+    own = [step for step in steps if not _module_of(step.tb_frame).startswith("raftkit_core.")]
+    if not own or (steps[-1] is not own[-1] and not _is_meant(error, steps[-1])):
+        return error.__traceback__
+    kept = None
+    for step in reversed(own):
+        kept = TracebackType(kept, step.tb_frame, step.tb_lasti, step.tb_lineno)
+    return kept
+
+
+def _is_meant(error: BaseException, last: TracebackType) -> bool:
+    """Whether raftkit has raised ``error`` on purpose, or as the plain dict, list or set would."""
+    is_of_container = _module_of(last.tb_frame).startswith("raftkit_core.replicated.tracking.")
+    return (is_of_container and isinstance(error, LookupError)) or (
+        _is_raise(last) and type(error) is not AssertionError
+    )
+
+
+def _is_raise(step: TracebackType) -> bool:
+    return dis.opname[step.tb_frame.f_code.co_code[step.tb_lasti]] == "RAISE_VARARGS"
 
 
 def _module_of(frame: FrameType) -> str:

@@ -1,0 +1,20 @@
+"""A ``repr`` that never raises. Debuggers and error trackers also ask objects whose constructor has not ended."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def safe_repr(method: Callable[[T], str]) -> Callable[[T], str]:
+    @wraps(method)
+    def shown(self: T) -> str:
+        try:
+            return method(self)
+        except (AttributeError, RuntimeError):
+            return object.__repr__(self)
+
+    return shown
