@@ -71,6 +71,8 @@ class MarkedMethod:
         self.is_query = is_query
         self.frees_space = frees_space
         self.__doc__ = function.__doc__
+        self.__name__ = function.__name__
+        self.__wrapped__ = function  # so that help() shows its signature
 
         @wraps(function)
         def begin(instance: Any, *args: Any, **kwargs: Any) -> Any:
