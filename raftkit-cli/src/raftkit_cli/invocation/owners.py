@@ -1,7 +1,8 @@
 """Gives what root has written into a node's folder to that folder's owner, when the command ends.
 
 That owner can change the folder meanwhile. So it is resolved once, and everything below it is reached through open
-descriptors, never through a symbolic link. A file with a second name may belong elsewhere, and keeps its owner.
+descriptors, never through a symbolic link. A file with a second name may belong elsewhere, and keeps its owner. So
+does a file that replaces one of root's which the group or everybody may read.
 """
 
 from __future__ import annotations
@@ -36,18 +37,23 @@ if sys.platform != "win32":
         top = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         owner = os.fstat(top)
         levels = 0 if owner.st_uid == 0 else levels + len(missing)
-        before = {version for _, version in _of_root(top, missing, levels)}
+        before = {path: found for _, path, found in _of_root(top, missing, levels)}
+        versions = {(found.st_ino, found.st_ctime_ns) for found in before.values()}
         try:
             yield
         finally:
-            for descriptor, version in _of_root(top, missing, levels):
-                if version not in before:
+            for descriptor, path, found in _of_root(top, missing, levels):
+                old = before.get(path, found)
+                is_shared = stat.S_ISREG(found.st_mode) and old.st_mode & found.st_mode & (stat.S_IRGRP | stat.S_IROTH)
+                if (found.st_ino, found.st_ctime_ns) not in versions and not (is_shared and old.st_ino != found.st_ino):
                     with suppress(OSError):  # some file systems have no owners
                         os.fchown(descriptor, owner.st_uid, owner.st_gid)
             os.close(top)
 
-    def _of_root(folder: int, only: Sequence[str], levels: int) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Yield each of root's files and folders, opened, with its inode and last change. Follow ``only`` first."""
+    def _of_root(
+        folder: int, only: Sequence[str], levels: int, above: str = ""
+    ) -> Iterator[tuple[int, str, os.stat_result]]:
+        """Yield each of root's files and folders, opened, with its path and its status. Follow ``only`` first."""
         for name in (only[:1] or os.listdir(folder)) if levels else ():
             with suppress(OSError):  # a running node renames its files
                 seen = os.lstat(name, dir_fd=folder)
@@ -57,8 +63,8 @@ if sys.platform != "win32":
                 try:
                     found = os.fstat(descriptor)
                     if is_folder := stat.S_ISDIR(found.st_mode):
-                        yield from _of_root(descriptor, only[1:], levels - 1)
+                        yield from _of_root(descriptor, only[1:], levels - 1, f"{above}{name}/")
                     if found.st_uid == 0 and (levels > 1 if is_folder else found.st_nlink == 1):
-                        yield descriptor, (found.st_ino, found.st_ctime_ns)
+                        yield descriptor, above + name, found
                 finally:
                     os.close(descriptor)

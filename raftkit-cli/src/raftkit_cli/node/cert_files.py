@@ -6,13 +6,14 @@ import datetime
 import ipaddress
 import re
 import ssl
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftkit_core.admin.tokens import changing, write_private
+from raftkit_core.admin.tokens import changing
 from raftkit_core.errors import ConfigError
+from raftkit_core.util.durable_files import write_durably, write_for_same_readers
 from raftkit_core.util.pem import load_own
 from raftkit_core.util.text_files import read_text
 from raftkit_core.util.upgrade_hints import ENVIRONMENT
@@ -263,17 +264,17 @@ def _signed(builder: Any, key: Any, signer: Any, *, ca: bool) -> Any:
 
 def _write(path: Path, certificate: Any) -> None:
     *_, serialization, _ = _cryptography()
-    _write_text(path, certificate.public_bytes(serialization.Encoding.PEM).decode())
+    _write_file(path, certificate.public_bytes(serialization.Encoding.PEM), write_for_same_readers)
 
 
 def _write_key(path: Path, key: Any) -> None:
     *_, serialization, _ = _cryptography()
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    _write_text(path, pem.decode())
+    _write_file(path, pem, write_durably)
 
 
-def _write_text(path: Path, text: str) -> None:
+def _write_file(path: Path, content: bytes, write: Callable[[Path, bytes], None]) -> None:
     try:
-        write_private(path, text)
+        write(path, content)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error.strerror or error}") from None

@@ -30,7 +30,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from raftkit_core.errors import ConfigError
-from raftkit_core.util.durable_files import write_durably
+from raftkit_core.util.durable_files import follow_own_links, write_durably, write_for_same_readers
 from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
 from raftkit_core.util.token_secrets import new_secret
 
@@ -366,7 +366,7 @@ def _with_lines(text: str, name: str, lines: list[str]) -> str:
 
 def _write(path: Path, text: str) -> None:
     try:
-        write_private(path, text)
+        write_for_same_readers(follow_own_links(path), text.encode())
     except OSError as error:
         raise ConfigError(f"the tokens file {path} cannot be written: {error.strerror or error}") from None
 
@@ -382,6 +382,7 @@ def changing(path: Path) -> Iterator[None]:
     if sys.platform == "win32":
         yield
         return
+    path = follow_own_links(path)
     try:
         folder = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:

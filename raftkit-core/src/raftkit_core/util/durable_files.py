@@ -13,6 +13,7 @@ import stat
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,6 +27,8 @@ if sys.platform != "win32":
 _REPLACE_RETRIES = 200 if sys.platform == "win32" else 0
 _NO_FULL_SYNC = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
 """Errors of file systems without F_FULLFSYNC, such as network file systems."""
+_ACL = "system.posix_acl_access"
+_LINKS_MAX = 40
 
 
 def open_file(path: Path, flags: int) -> int:
@@ -108,7 +111,56 @@ def make_durable_folder(folder: Path) -> None:
             break
 
 
-def _keep_readers(path: Path, replacement: int) -> None:
+def follow_own_links(path: Path) -> Path:
+    """Follow ``path`` while it is a symbolic link of root or of this user, into a folder that this user may change.
+
+    Another user's link is never followed, because with it that user would choose which file root replaces.
+    """
+    for _ in range(_LINKS_MAX):
+        try:
+            text, owners = _read_link(path)
+        except OSError:  # it is not a link
+            break
+        target = path.parent / text
+        if not owners <= {0, 0 if sys.platform == "win32" else os.geteuid()} or not os.access(target.parent, os.W_OK):
+            break
+        path = target
+    return path
+
+
+def _read_link(path: Path) -> tuple[str, set[int]]:
+    """Return the text of a link, and the users who may have chosen it."""
+    if sys.platform == "linux":
+        descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            return os.readlink("", dir_fd=descriptor), {os.fstat(descriptor).st_uid}
+        finally:
+            os.close(descriptor)
+    else:  # the folder's owner can exchange the link between two calls
+        return os.readlink(path), {path.lstat().st_uid, path.parent.stat().st_uid}
+
+
+def _keep_all_readers(path: Path, replacement: int) -> None:
+    """Copy the owner, the group and the read permissions of ``path``, as far as this user may."""
+    if sys.platform != "win32":
+        with suppress(OSError):  # the file is new, or its file system has no owners
+            old = path.stat()
+            with suppress(PermissionError):
+                os.fchown(replacement, old.st_uid if os.geteuid() == 0 else -1, old.st_gid)
+            if os.fstat(replacement).st_gid == old.st_gid or old.st_mode & stat.S_IROTH:  # no other group gains access
+                _copy_acl(path, replacement)
+                os.fchmod(replacement, 0o600 | old.st_mode & (stat.S_IRGRP | stat.S_IROTH))
+
+
+def _copy_acl(path: Path, replacement: int) -> None:
+    if sys.platform == "linux":
+        with suppress(OSError):  # it has inherited none from its folder
+            os.removexattr(replacement, _ACL)
+        with suppress(OSError):  # the old file has none
+            os.setxattr(replacement, _ACL, os.getxattr(path, _ACL))
+
+
+def _keep_owner(path: Path, replacement: int) -> None:
     """If root replaces a file, the user or group that could read it still can."""
     if sys.platform != "win32" and os.geteuid() == 0:
         with suppress(OSError):  # the file is new, or its file system has no owners
@@ -121,11 +173,21 @@ def _keep_readers(path: Path, replacement: int) -> None:
 def write_durably(path: Path, content: bytes) -> None:
     """Replace the content of ``path``, with mode 0600. Readers see the old or the new content, never a mix, even after
     a power loss."""
+    _replace_content(path, content, _keep_owner)
+
+
+def write_for_same_readers(path: Path, content: bytes) -> None:
+    """As :func:`write_durably`, for content that is not secret: whoever could read the old file can read the new one.
+    Only root can keep another user as the owner, or a group that it is not in."""
+    _replace_content(path, content, _keep_all_readers)
+
+
+def _replace_content(path: Path, content: bytes, set_access: Callable[[Path, int], None]) -> None:
     descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     scratch = Path(name)
     try:
         try:
-            _keep_readers(path, descriptor)
+            set_access(path, descriptor)
             write_at(descriptor, content, 0)
             sync_file(descriptor)
         finally:

@@ -1,0 +1,38 @@
+"""Makes sure that a change of a tokens file reaches its readers, or says why it may not."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftkit_cli.invocation.output import Output
+from raftkit_cli.invocation.owners import keep_owner
+from raftkit_core.util.durable_files import follow_own_links
+
+
+@contextmanager
+def checked_change(out: Output, path: Path) -> Iterator[None]:
+    """The block replaces the tokens file ``path``. Warn if a node that has read the old file may miss the new one."""
+    path = follow_own_links(path)
+    keep_owner(path.parent)
+    if not os.path.exists(path):
+        yield
+        return
+    old = path.stat()
+    target = path.resolve() if path.is_symlink() else None
+    yield
+    new = path.stat()
+    if target is not None:
+        out.warn(
+            f"{path} was a symbolic link, and is a file now: the link was another user's, or led to a read-only folder."
+            f" {target} is unchanged; if a node reads that file, change it too"
+        )
+    has_lost_group = old.st_mode & ~new.st_mode & stat.S_IRGRP
+    if (has_lost_group or old.st_uid not in (0, new.st_uid)) and not new.st_mode & stat.S_IROTH:
+        out.warn(
+            f"{path} has another owner or group now, and a node that cannot read it keeps the former tokens."
+            f" As root: chown {old.st_uid}:{old.st_gid} {path} && chmod {stat.S_IMODE(old.st_mode):o} {path}"
+        )

@@ -1,0 +1,172 @@
+"""A change of the tokens reaches every node that reads them, or the command says why it may not."""
+
+import os
+import stat
+import struct
+import sys
+import tempfile
+from contextlib import chdir, contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftkit_core.admin import tokens
+from raftkit_core.admin.tokens import changing, new_token, read_tokens
+
+from .test_cli_rules_of_all_commands import SERVICE, as_root
+
+OPERATOR = 54322
+ACL = "system.posix_acl_access"
+CHANGES = "new more --role read --show", "rotate app --show", "rotate app --finish", "revoke app"
+
+
+def make_tokens(path, owner=None, mode=0o600):
+    Path(path).parent.mkdir(exist_ok=True)
+    for name in "app", "ops":
+        new_token(Path(path), name, "admin")
+    if owner is not None:
+        os.chown(path, *owner)
+    os.chmod(path, mode)
+
+
+def names_in(path):
+    return [token.name for token in read_tokens(Path(path)).tokens]
+
+
+def access(path):
+    found = os.stat(path)
+    return found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)
+
+
+@as_root
+@pytest.mark.parametrize("folder_owner", [0, SERVICE, OPERATOR])
+@pytest.mark.parametrize(
+    "layout",
+    [(0, 0, 0o644), (0, SERVICE, 0o640), (SERVICE, SERVICE, 0o600), (OPERATOR, SERVICE, 0o640), (OPERATOR, 0, 0o644)],
+)
+def test_every_change_keeps_the_owner_the_group_and_the_readers(raftkit, folder_owner, layout):
+    make_tokens("etc/tokens", layout[:2], layout[2])
+    Path("etc/raftkit.toml").touch()
+    os.chown("etc", folder_owner, folder_owner)
+    for change in CHANGES:
+        assert "Warning" not in raftkit("token", *change.split(), "--tokens", "etc/tokens").stderr
+        assert access("etc/tokens") == layout, change
+    assert names_in("etc/tokens") == ["ops", "more"]
+
+
+@as_root
+def test_a_file_that_only_root_could_read_goes_to_the_owner_of_its_folder(raftkit):
+    make_tokens("home/tokens")
+    os.chown("home", SERVICE, SERVICE)
+    assert raftkit("token", "revoke", "app", "--tokens", "home/tokens").stderr == ""
+    assert access("home/tokens") == (SERVICE, SERVICE, 0o600)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("owners and modes of files")
+def test_tokens_and_certificates_keep_their_readers_but_secrets_stay_private(raftkit):
+    raftkit.json("certs", "dev", "n1")
+    make_tokens("tokens", mode=0o666)
+    for name in "certs/n1.pem", "certs/n1.key":
+        os.chmod(name, 0o644)
+    raftkit.json("certs", "dev", "n1")
+    raftkit.json("token", "new", "more", "--role", "read")
+    assert [access(name)[2] for name in ("tokens", "certs/n1.pem")] == [0o644, 0o644]
+    assert [access(name)[2] for name in ("certs/n1.key", "certs/ca.key", "more.token")] == [0o600] * 3
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: the ACLs of Linux")
+def test_an_acl_is_kept_and_none_is_gained(raftkit):
+    entries = (1, 6, -1), (2, 4, SERVICE), (4, 0, -1), (16, 4, -1), (32, 0, -1)  # setfacl -m u:SERVICE:r
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    for name in "with", "without":
+        make_tokens(name, mode=0o640)
+    os.setxattr("with", ACL, acl)
+    os.setxattr(".", "system.posix_acl_default", acl)
+    for name in "with", "without":
+        raftkit.json("token", "revoke", "app", "--tokens", name)
+    assert os.getxattr("with", ACL) == acl
+    assert ACL not in os.listxattr("without")
+
+
+@contextmanager
+def as_operator(*groups):
+    """The real user changes too, for ``os.access``."""
+    former = os.getgroups()
+    os.setgroups(groups)
+    os.setresgid(OPERATOR, OPERATOR, 0)
+    os.setresuid(OPERATOR, OPERATOR, 0)
+    try:
+        yield
+    finally:
+        os.setresuid(0, 0, 0)
+        os.setresgid(0, 0, 0)
+        os.setgroups(former)
+
+
+@pytest.fixture
+def shared_folder(raftkit):
+    """A folder that other users can reach, unlike those of pytest."""
+    if not hasattr(os, "setresuid"):
+        pytest.skip("not applicable: this system lacks setresuid")
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        os.chmod(folder, 0o777)
+        raftkit("token", "revoke", "imports")
+        yield
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("before", "groups", "after", "warns"),
+    [
+        ((OPERATOR, SERVICE, 0o640), [SERVICE], (OPERATOR, SERVICE, 0o640), False),
+        ((0, SERVICE, 0o640), [SERVICE], (OPERATOR, SERVICE, 0o640), False),
+        ((SERVICE, SERVICE, 0o644), [], (OPERATOR, OPERATOR, 0o644), False),
+        ((OPERATOR, SERVICE, 0o640), [], (OPERATOR, OPERATOR, 0o600), True),
+        ((SERVICE, OPERATOR, 0o640), [], (OPERATOR, OPERATOR, 0o640), True),
+    ],
+)
+def test_a_user_who_cannot_keep_the_readers_is_warned(raftkit, shared_folder, before, groups, after, warns):
+    make_tokens("tokens", before[:2], before[2])
+    with as_operator(*groups):
+        done = raftkit("token", "revoke", "app")
+    assert (done.exit_code, names_in("tokens"), access("tokens")) == (0, ["ops"], after)
+    assert (f"chown {before[0]}:{before[1]} tokens && chmod 640 tokens" in done.stderr) == bool(done.stderr) == warns
+
+
+@pytest.mark.needs("O_NOFOLLOW")
+def test_own_links_are_followed_and_the_lock_is_that_of_their_target(raftkit, monkeypatch):
+    make_tokens("etc/tokens")
+    os.symlink("tokens", "etc/current")
+    os.symlink("etc/current", "tokens")
+    for change in CHANGES:
+        assert "Warning" not in raftkit("token", *change.split()).stderr
+    assert (os.readlink("tokens"), names_in("etc/tokens")) == ("etc/current", ["ops", "more"])
+    monkeypatch.setattr(tokens, "FILE_LOCK_TIMEOUT", 0)
+    with changing(Path("etc/tokens")):
+        assert "another process" in raftkit("token", "revoke", "ops").stderr
+
+
+@as_root
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: elsewhere the folder's owner counts too")
+@pytest.mark.parametrize("link_owner", [0, SERVICE])
+def test_root_follows_only_its_own_link_in_the_folder_of_a_service(raftkit, link_owner):
+    make_tokens("etc/tokens", mode=0o644)
+    Path("home").mkdir()
+    os.chown("home", SERVICE, SERVICE)
+    os.symlink("../etc/tokens", "home/tokens")
+    os.lchown("home/tokens", link_owner, link_owner)
+    done = raftkit("token", "revoke", "app", "--tokens", "home/tokens")
+    assert (done.exit_code, names_in("home/tokens"), access("home/tokens")[2]) == (0, ["ops"], 0o644)
+    is_warned = f"{Path('etc/tokens').resolve()} is unchanged" in done.stderr
+    assert ("app" in names_in("etc/tokens")) == is_warned == (link_owner == SERVICE)
+
+
+@as_root
+def test_a_link_into_a_read_only_folder_is_replaced_with_a_warning(raftkit, shared_folder):
+    make_tokens("etc/tokens", mode=0o644)
+    os.chmod("etc", 0o755)
+    os.symlink("etc/tokens", "tokens")
+    with as_operator():
+        done = raftkit("token", "revoke", "app")
+    assert (done.exit_code, names_in("tokens"), "etc/tokens is unchanged" in done.stderr) == (0, ["ops"], True)
