@@ -1,6 +1,7 @@
 """A change of the tokens reaches every node that reads them, or the command says why it may not."""
 
 import os
+import shutil
 import stat
 import struct
 import sys
@@ -170,3 +171,45 @@ def test_a_link_into_a_read_only_folder_is_replaced_with_a_warning(raftkit, shar
     with as_operator():
         done = raftkit("token", "revoke", "app")
     assert (done.exit_code, names_in("tokens"), "etc/tokens is unchanged" in done.stderr) == (0, ["ops"], True)
+
+
+def make_folders(*nodes):
+    for node in nodes:
+        Path(node).mkdir()
+        Path(node, "raftkit.toml").touch()
+        shutil.copy("tokens", node)
+
+
+@pytest.mark.slow
+def test_a_revocation_reaches_the_folders_of_node_init(raftkit):
+    raftkit.json("token", "new", "app", "--role", "write")
+    raftkit.json("node", "init", "n1=10.0.0.1", "n2=10.0.0.2")
+    raftkit.json("token", "new", "later", "--role", "write")
+    assert (
+        raftkit("token", "revoke", "app").stderr == f"It is also revoked in {Path('n1/tokens')}, {Path('n2/tokens')}.\n"
+    )
+    assert names_in("n1/tokens") == names_in("n2/tokens") == ["ops"]
+    assert raftkit.json("token", "revoke", "later")["data"]["copies"] == []
+
+
+@pytest.mark.parametrize(("end", "changed"), [("--finish", ["before", "during"]), ("--cancel", ["during"])])
+def test_the_end_of_a_rotation_reaches_the_copies(raftkit, end, changed):
+    make_tokens("tokens")
+    make_folders("before")
+    raftkit.json("token", "rotate", "app")
+    make_folders("during")
+    assert raftkit.json("token", "rotate", "app", end)["data"]["copies"] == [str(Path(n, "tokens")) for n in changed]
+    assert Path("before/tokens").read_text() == Path("during/tokens").read_text() == Path("tokens").read_text()
+
+
+def test_a_copy_with_another_secret_or_with_damage_is_named_and_left_alone(raftkit):
+    make_tokens("tokens")
+    make_folders("damaged", "foreign", "n1", "open")
+    Path("damaged/tokens").write_text("?")
+    for name in "foreign", "open":
+        Path(name, "tokens").unlink()
+    make_tokens("foreign/tokens")
+    done = raftkit("token", "revoke", "app", "--quiet")
+    named = [Path(line.split()[1]).parent.name for line in done.stderr.splitlines()]
+    assert (done.exit_code, named) == (0, ["damaged", "foreign"])
+    assert (names_in("foreign/tokens"), names_in("n1/tokens")) == (["app", "ops"], ["ops"])

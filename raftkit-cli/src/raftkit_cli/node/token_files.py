@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from raftkit_cli.invocation.output import Output
 from raftkit_cli.invocation.owners import keep_owner
+from raftkit_core.admin.tokens import read_tokens, replace_token
+from raftkit_core.errors import ConfigError
 from raftkit_core.util.durable_files import follow_own_links
 
 
@@ -36,3 +38,33 @@ def checked_change(out: Output, path: Path) -> Iterator[None]:
             f"{path} has another owner or group now, and a node that cannot read it keeps the former tokens."
             f" As root: chown {old.st_uid}:{old.st_gid} {path} && chmod {stat.S_IMODE(old.st_mode):o} {path}"
         )
+
+
+def revoke_with_copies(out: Output, path: Path, name: str, revoke: Callable[[], None]) -> list[str]:
+    """Call ``revoke``, which removes secrets of the token ``name`` from ``path``. Then remove them from the copies that
+    ``raftkit node init`` has put into the folders beside it, and return the copies that have changed.
+
+    A copy in which that name has only other secrets is named, but left alone: it may belong to another cluster.
+    """
+    before = _secrets_of(name, path)
+    with checked_change(out, path):
+        revoke()
+    kept = next((token for token in read_tokens(path).tokens if token.name == name), None)
+    valid = set() if kept is None else {kept.digest}
+    changed = []
+    for copy in sorted(each.with_name("tokens") for each in path.parent.glob("*/raftkit.toml")):
+        try:
+            void = _secrets_of(name, copy) - valid if os.path.lexists(copy) else set()
+            if void & before:
+                with checked_change(out, copy):
+                    replace_token(copy, name, kept)
+                changed.append(str(copy))
+            elif void:
+                out.warn(f"{copy} accepts another secret for {name}; if it is of this cluster, copy {path} there")
+        except ConfigError as error:
+            out.warn(f"{copy} may still accept the revoked secret, so copy {path} there: {error.message}")
+    return changed
+
+
+def _secrets_of(name: str, path: Path) -> set[bytes]:
+    return {token.digest for token in read_tokens(path).tokens if token.name == name}

@@ -330,8 +330,13 @@ def revoke_token(path: Path, name: str) -> None:
     with changing(path):
         text = _read(path)
         _entries_of(name, text, path)
-        kept = _with_lines(text, name, [])
-        _write(path, kept if kept.strip() else NO_TOKENS)
+        _write(path, _with_lines(text, name, []))
+
+
+def replace_token(path: Path, name: str, entry: Token | None) -> None:
+    """Make ``entry`` the only one of ``name`` in the file; with None, remove that token. Raises: ConfigError."""
+    with changing(path):
+        _write(path, _with_lines(_read(path), name, [] if entry is None else [_line_of(entry)]))
 
 
 def _entries_of(name: str, text: str, path: Path) -> list[Token]:
@@ -366,7 +371,7 @@ def _with_lines(text: str, name: str, lines: list[str]) -> str:
 
 def _write(path: Path, text: str) -> None:
     try:
-        write_for_same_readers(follow_own_links(path), text.encode())
+        write_for_same_readers(follow_own_links(path), (text if text.strip() else NO_TOKENS).encode())
     except OSError as error:
         raise ConfigError(f"the tokens file {path} cannot be written: {error.strerror or error}") from None
 
