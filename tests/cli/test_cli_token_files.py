@@ -6,14 +6,21 @@ import stat
 import struct
 import sys
 import tempfile
-from contextlib import chdir, contextmanager
+import time
+from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 
 import pytest
 
+from raftkit_core import Node, open_raft
 from raftkit_core.admin import tokens
 from raftkit_core.admin.tokens import changing, new_token, read_tokens
+from raftkit_core.clock import SystemClock
+from raftkit_core.testing.ports import free_urls
+from raftkit_core.types.security import Security
+from raftkit_http.peer import network
 
+from .test_cli_last_resorts import soon
 from .test_cli_rules_of_all_commands import SERVICE, as_root
 
 OPERATOR = 54322
@@ -213,3 +220,33 @@ def test_a_copy_with_another_secret_or_with_damage_is_named_and_left_alone(raftk
     named = [Path(line.split()[1]).parent.name for line in done.stderr.splitlines()]
     assert (done.exit_code, named) == (0, ["damaged", "foreign"])
     assert (names_in("foreign/tokens"), names_in("n1/tokens")) == (["app", "ops"], ["ops"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("groups", [["default"], ["default", "east"], ["east", "west"]], ids="+".join)
+def test_status_shows_a_file_that_no_node_could_reload_and_only_an_admin_sees_its_path(raftkit, monkeypatch, groups):
+    monkeypatch.setattr(network, "RELOAD_INTERVAL", 0.02)
+    monkeypatch.setattr(SystemClock, "monotonic", staticmethod(time.monotonic))  # the nodes run in threads
+    path = Path("hash list")
+    for role in "admin", "monitor":
+        raftkit.json("token", "new", role, "--role", role, "--tokens", str(path))
+    (url,) = free_urls(1)
+
+    def status(role, *words):
+        done = raftkit("status", "--token-file", f"{role}.token", *words, endpoint=url)
+        assert done.exit_code == 0, done.stderr
+        return done.stdout
+
+    with ExitStack() as stack:
+        for group in groups:
+            options = {"network": url, "group": group, "security": Security(tokens=path)}
+            raft = stack.enter_context(open_raft("n1", storage="memory:", **options))
+            raft.initialize({"n1": Node(url)})
+        assert "reload" not in status("admin")
+        path.write_text("damaged")
+        soon(lambda: "reload" in status("admin"), "the report")
+        for role in "admin", "monitor":
+            assert status(role).count("n1 cannot reload its tokens") == 1
+            for text in status(role), status(role, "--json"):
+                assert "cannot reload its tokens" in text
+                assert (path.name in text) == (role == "admin")

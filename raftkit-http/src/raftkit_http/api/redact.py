@@ -71,6 +71,7 @@ def status_for(caller: Caller, status: NodeStatus) -> NodeStatus:
         needs_rejoin=None if status.needs_rejoin is None else without_paths(status.needs_rejoin),
         snapshot_error=status.snapshot_error and without_paths(status.snapshot_error),
         refused_snapshot=status.refused_snapshot and without_paths(status.refused_snapshot),
+        reload_errors=[f"{each.partition(': ')[0]}: {ASK_AN_ADMIN}" for each in status.reload_errors],
         methods=[] if caller.prefixes else status.methods,
         indexes=[] if caller.prefixes else status.indexes,
         storage=msgspec.structs.replace(status.storage, location=""),
