@@ -175,7 +175,8 @@ def test_a_joining_node_that_conflicts_with_the_others_gets_a_warning(raftkit: A
     raftkit.json("node", "init", "n1=10.0.0.1")
     Path("stray").mkdir()
     Path("stray/raftkit.toml").write_text("[")
-    assert "Warning" not in raftkit("node", "init", "n2=10.0.0.2", "--join", "--cluster", "default").stderr
+    warnings = raftkit("node", "init", "n2=10.0.0.2", "--join", "--cluster", "default", "-q").stderr.splitlines()
+    assert [line.split(": ")[1] for line in warnings] == ["the new raftkit.toml may lack settings of stray"]
     assert "n3 has the address of n1" in raftkit("node", "init", "n3=10.0.0.1", "--join").stderr
     assert "will refuse 'prod'" in raftkit("node", "init", "n4=10.0.0.4", "--join", "--cluster", "prod").stderr
 

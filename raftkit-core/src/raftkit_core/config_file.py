@@ -174,8 +174,13 @@ def load_node_file(path: Path | str) -> NodeFile:
         ConfigError: the file cannot be read or is not TOML, or a section, key or value is invalid; the error names it.
     """
     path = Path(path)
+    return parse_node_file(read_node_text(path), origin=str(path), folder=path.parent)
+
+
+def read_node_text(path: Path) -> str:
+    """Raises: ConfigError."""
     try:
-        text = read_text(path)
+        return read_text(path)
     except FileNotFoundError as error:
         raise ConfigError(
             f"there is no configuration file {path}", hint="correct the path, or create the file"
@@ -186,7 +191,6 @@ def load_node_file(path: Path | str) -> NodeFile:
         raise ConfigError(f"{path} cannot be read: {error}", hint="save it as UTF-8") from error
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from error
-    return parse_node_file(text, origin=str(path), folder=path.parent)
 
 
 def written_keys(path: Path) -> frozenset[str]:
