@@ -68,10 +68,47 @@ def test_damaged_files_complete_nothing(raftkit: Any, tmp_path: Path, monkeypatc
     assert completion.TIMEOUT_S <= 1
 
 
-def test_a_url_that_bash_took_apart_is_one_word_again() -> None:
-    typed = {"COMP_WORDS": "raftkit\n-e\nhttp\n:\n//127.0.0.1\n:\n7402\nmember\nrem", "COMP_CWORD": "8"}
-    completion.rejoin_urls(typed)
-    assert typed == {"COMP_WORDS": "raftkit\n-e\nhttp://127.0.0.1:7402\nmember\nrem", "COMP_CWORD": "4"}
+@pytest.fixture
+def offered(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """The lines that a shell's script gets for its variables."""
+
+    def offering(shell: str, words: str, current: object) -> list[str]:
+        typed = {"_RAFTKIT_COMPLETE": f"{shell}_complete", "COMP_WORDS": words, "COMP_CWORD": str(current)}
+        for name, value in typed.items():
+            monkeypatch.setenv(name, value)
+        return raftkit(endpoint=None).stdout.splitlines()
+
+    return offering
+
+
+@pytest.mark.parametrize(
+    ("pieces", "key", "line"),
+    [
+        (["inb"], "inbox/from ann;touch x", r"inbox/from\\ ann\\;touch\\ x"),
+        ([r"a\ "], "a *,é", r"a\\ \\\*\,é"),
+        (["'a"], "a b'c", r"a b'\\''c"),
+        (['"a'], "a $b", r'a "\\$"b'),
+        (["user", ":", "a"], "user:ann x", r"ann\\ x"),
+        (["user", ":"], "user:ann", "ann"),
+        (["ann", "@", "e"], "ann@example", "@example"),
+    ],
+)
+def test_bash_gets_the_quoted_end_of_a_word_that_it_took_apart(raftkit, offered, pieces, key, line) -> None:
+    raftkit("kv", "put", key, "x")
+    words = ["raftkit", "-e", "fake", ":", "//n1", "kv", "get", *pieces]
+    assert offered("bash", "\n".join(words), len(words) - 1) == [f"plain,{line}"]
+
+
+def test_no_key_is_offered_that_would_become_an_option_or_another_key(raftkit: Any, offered: Any) -> None:
+    for key in "--prefix=a", "a,b", "plain", "~root":
+        raftkit("kv", "put", "--", key, "x")
+    assert completed(raftkit, "kv", "delete", "") == ["a,b", "plain", "~root"]
+    assert completed(raftkit, "kv", "delete", "--", "--p") == ["--prefix=a"]
+    assert offered("fish", "raftkit -e fake://n1 kv delete ", "") == ["plain,plain"]
+
+
+def test_the_value_of_an_option_does_not_replace_its_name(offered: Any) -> None:
+    assert offered("zsh", "raftkit kv get --consistency=st", 3) == ["plain", "--consistency=stale", "_"]
 
 
 def test_an_invalid_command_line_completes_nothing_silently(raftkit: Any, monkeypatch: Any) -> None:

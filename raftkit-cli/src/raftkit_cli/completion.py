@@ -5,7 +5,7 @@ If the cluster does not respond within 1 s, no completions are offered. No funct
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,20 +18,6 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 1.0
 KEYS_MAX = 100
-
-
-def rejoin_urls(environ: MutableMapping[str, str]) -> None:
-    """Reassemble the URLs that precede the word being completed, because bash splits ``http://host:1`` into five
-    words."""
-    words, position = environ.get("COMP_WORDS", "").split("\n"), int(environ.get("COMP_CWORD", "0"))
-    before: list[str] = []
-    for word in words[:position]:
-        if before and (word == ":" or before[-1].endswith(":")):
-            before[-1] += word
-        else:
-            before.append(word)
-    environ["COMP_WORDS"] = "\n".join([*before, *words[position:]])
-    environ["COMP_CWORD"] = str(len(before))
 
 
 def local_nodes(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
@@ -57,11 +43,11 @@ def members(ctx: click.Context, _param: click.Parameter, incomplete: str) -> lis
 
 def keys(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Keys that begin with the incomplete word. Those with control characters are left out, because the shell
-    would get them changed or split."""
+    would get them changed or split. So are those that would be taken for an option."""
 
     async def ask(client: ClusterClient) -> list[str]:
         found = await client.kv_list(incomplete, limit=KEYS_MAX, consistency="stale")
-        return [item.key for item in found if item.key.isprintable()]
+        return [item.key for item in found if item.key.isprintable() and (incomplete or item.key[:1] != "-")]
 
     return _asked(ctx, ask)
 
