@@ -48,7 +48,7 @@ def test_set_keeps_the_settings_that_are_not_given(raftkit: Any, cluster: Any) -
     raftkit.json("autopilot", "set", "--admit", "db-*", "--admit", "x", "--replace-after", "90s")
     shown = raftkit("autopilot", "set", "--voters", "5").stdout
     assert cluster.autopilot.policy == AutopilotPolicy(5, ("db-*", "x"), replace_after_ms=90_000)
-    assert "--voters 5 --admit 'db-*' --admit 'x' --stable-after 10s --replace-after 90s --forget-after 24h" in shown
+    assert "--voters 5 --admit 'db-*' --admit x --stable-after 10s --replace-after 90s --forget-after 24h" in shown
     assert raftkit.json("autopilot", "set", "--admit", "")["data"]["policy"]["admit"] == []
 
 

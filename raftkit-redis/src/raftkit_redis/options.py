@@ -174,7 +174,7 @@ class RedisOptions:
                 raise StorageError(
                     f"the environment variable {self.password_env} is not set",
                     verb="open",
-                    hint=f"export {self.password_env}, or remove password_env from the storage URL",
+                    hint="set that variable, or remove password_env from the storage URL",
                 )
             return value or None
         if self.password_file:

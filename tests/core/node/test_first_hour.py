@@ -3,6 +3,7 @@
 import asyncio
 import importlib.metadata
 import json
+import shlex
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -118,6 +119,6 @@ def test_after_an_installation_from_git_the_hint_names_that_commit(monkeypatch):
     origin = json.dumps({"url": "file:///raftkit", "vcs_info": {"commit_id": "abc"}})
     monkeypatch.setattr(importlib.metadata, "distribution", lambda _: SimpleNamespace(read_text=lambda _: origin))
     merged = merged_install_hints([install_hint("raftkit-http"), install_hint("raftkit-redis")])
-    assert merged.split()[-3:] == [
-        f'"git+file:///raftkit@abc#subdirectory=raftkit-{x}"' for x in ("core", "http", "redis")
+    assert shlex.split(merged.partition("pip install")[2]) == [
+        f"git+file:///raftkit@abc#subdirectory=raftkit-{x}" for x in ("core", "http", "redis")
     ]

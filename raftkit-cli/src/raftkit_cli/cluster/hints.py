@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from contextlib import suppress
 from pathlib import Path
 
 from raftkit_cli.cluster.layout import ClusterFolder, default_dir
 from raftkit_cli.invocation.failures import CliError
 from raftkit_core.admin.health import ClusterStatus, next_step, verdict
+from raftkit_core.util.shell_words import shell_word
 
 
 def hint_for(cluster: ClusterStatus, local_dir: Path | None) -> str | None:
@@ -26,7 +26,7 @@ def _reviving_command(cluster: ClusterStatus, directory: Path) -> str | None:
         return None
     silent = {member.id for member in cluster.members if cluster.answers.get(member.id) is None}
     states = {node.id: folder.state(node) for node in folder.cluster.nodes if node.id in silent}
-    where = "" if directory == default_dir().absolute() else f" --dir {shlex.quote(str(directory))}"
+    where = "" if directory == default_dir().absolute() else f" --dir {shell_word(directory)}"
     if gone := [node_id for node_id, state in states.items() if state == "gone"]:
         return f"raftkit local restart {gone[0]}{where}" if len(gone) == 1 else f"raftkit local up{where}"
     paused = [node_id for node_id, state in states.items() if state == "paused"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import subprocess
 import sys
 from contextlib import redirect_stdout
@@ -20,6 +19,7 @@ from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.util.shell_words import shell_word
 
 
 def machine_of(name: str) -> ReplicatedMachine:
@@ -58,7 +58,7 @@ def _refuse_hidden_files(modules: set[str]) -> None:
             raise CliError(
                 "USAGE",
                 f"Python imports {file}, which differs from {path}; nothing was checked",
-                hint=f"to check this project's code, write PYTHONPATH={shlex.quote(str(folder))} before the command;"
+                hint=f"to check this project's code, write PYTHONPATH={shell_word(folder)} before the command;"
                 " to check the other, run it outside the project",
             )
 

@@ -32,6 +32,7 @@ from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import next_index
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.util.durable_files import make_durable_folder
+from raftkit_core.util.shell_words import shell_word
 
 REASON = "an operator has asked for it"
 RESTART_SECONDS = 30.0
@@ -248,7 +249,10 @@ def _create_folder(data_dir: Path, warn: Callable[[str], None]) -> list[Path]:
         for path in reversed(created):
             give_to_folder_owner(path)
         if os.name == "posix" and data_dir.stat().st_uid == 0:
-            warn(f"{data_dir} is new, and belongs to root; if the node runs as another user: chown -R USER {data_dir}")
+            warn(
+                f"{data_dir} is new, and belongs to root;"
+                f" if the node runs as another user: chown -R USER {shell_word(data_dir)}"
+            )
     return created
 
 

@@ -13,6 +13,7 @@ from raftkit_cli.invocation.owners import keep_owner
 from raftkit_core.admin.tokens import read_tokens, replace_token
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.durable_files import follow_own_links
+from raftkit_core.util.shell_words import shell_word
 
 
 @contextmanager
@@ -36,7 +37,8 @@ def checked_change(out: Output, path: Path) -> Iterator[None]:
     if (has_lost_group or old.st_uid not in (0, new.st_uid)) and not new.st_mode & stat.S_IROTH:
         out.warn(
             f"{path} has another owner or group now, and a node that cannot read it keeps the former tokens."
-            f" As root: chown {old.st_uid}:{old.st_gid} {path} && chmod {stat.S_IMODE(old.st_mode):o} {path}"
+            f" As root: chown {old.st_uid}:{old.st_gid} {shell_word(path)}"
+            f" && chmod {stat.S_IMODE(old.st_mode):o} {shell_word(path)}"
         )
 
 

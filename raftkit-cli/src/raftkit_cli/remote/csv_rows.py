@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import io
 import re
-import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, dropwhile
@@ -13,6 +12,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from raftkit_cli.remote.arguments import Number, Schema, choices_at, format_of, kind_of, may_describe, parse_json
 from raftkit_cli.remote.row_values import ValueWarnings, check_size
+from raftkit_core.util.shell_words import shell_word
 from raftkit_core.util.text_files import LINE_BYTES_MAX, TooLarge, lines_of
 
 ROW_CELLS_MAX = 65_536
@@ -217,7 +217,7 @@ def _folded(name: str) -> str:
 
 
 def _skip(column: str) -> str:
-    return f"to leave it out, add --skip-column {shlex.quote(column[:60])}"
+    return f"to leave it out, add --skip-column {shell_word(column[:60])}"
 
 
 def _follows_space(cell: _Cell) -> bool:

@@ -25,6 +25,7 @@ from raftkit_cli.invocation.paths import GivenPath
 from raftkit_cli.invocation.plugins import check_schemes, has_keys
 from raftkit_cli.plugins.samples import read_commands
 from raftkit_core.defaults import NEW_CLUSTER_STORAGE
+from raftkit_core.util.shell_words import shell_word
 
 DEMO_CONTEXT = "demo"
 TAIL_LINES = 12
@@ -165,7 +166,8 @@ def _prepare(keep: Path | None) -> Path:
         raise CliError(
             "CONFIG",
             f"{path} {what}",
-            hint=f"choose another --keep DIR; a cluster there is started with raftkit local up --dir {path}",
+            hint=f"choose another --keep DIR;"
+            f" a cluster there is started with raftkit local up --dir {shell_word(path)}",
         )
     return path
 

@@ -31,6 +31,7 @@ import msgspec
 
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.durable_files import follow_own_links, write_durably, write_for_same_readers
+from raftkit_core.util.shell_words import shell_word
 from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
 from raftkit_core.util.token_secrets import new_secret
 
@@ -398,7 +399,7 @@ def changing(path: Path) -> Iterator[None]:
             if time.monotonic() >= give_up_at:
                 raise ConfigError(
                     f"another process has been changing {path} for {FILE_LOCK_TIMEOUT:g} s",
-                    hint=f"see who: fuser -v {path.parent}",
+                    hint=f"see who: fuser -v {shell_word(path.parent)}",
                 )
             time.sleep(LOCK_POLL_SECONDS)
         yield

@@ -15,7 +15,6 @@ import contextlib
 import errno
 import hashlib
 import os
-import shlex
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
@@ -33,6 +32,7 @@ from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.log_id import next_index
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.durable_files import open_file, sync_file, sync_folder
+from raftkit_core.util.shell_words import shell_word
 
 T = TypeVar("T")
 
@@ -269,7 +269,7 @@ def refuse_compressed(path: Path, start: bytes, subject: Literal["backup", "snap
     """Raises: StorageCorrupt if ``start``, the first bytes of the file, are those of a compressed file."""
     for magic, program in _COMPRESSORS.items():
         if start.startswith(magic):
-            hint = f"unpack it first: {program} -dc < {shlex.quote(str(path))} > unpacked.{subject}"
+            hint = f"unpack it first: {program} -dc < {shell_word(path)} > unpacked.{subject}"
             raise StorageCorrupt(f"{path}: it is compressed with {program}", subject=subject, verb="read", hint=hint)
 
 

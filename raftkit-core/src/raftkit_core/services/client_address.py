@@ -11,6 +11,7 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.views import StateView
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.types.operations import SetClientAddress
+from raftkit_core.util.shell_words import shell_word
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -40,7 +41,7 @@ class ClientAddress:
                 log.info(
                     "clients of %s are sent to %s, its own setting is %s; to change that: raftkit member rejoin %s"
                     " --client %s",
-                    *(node_id, known, address, node_id, address),
+                    *(node_id, known, address, node_id, shell_word(address)),
                 )
             logged = known
             # Check again later: moving a member may remove its client address.

@@ -13,6 +13,7 @@ from typing import TypeGuard
 import msgspec
 
 from raftkit_core.errors import Fatal, StorageCorrupt, StorageError, StorageFull, StorageLocked, rejoin_hint
+from raftkit_core.util.shell_words import shell_word
 from raftkit_core.util.shortage import is_shortage
 
 REBUILD_HINT = "see whether the snapshot and the log can rebuild the state: raftkit storage verify"
@@ -93,7 +94,7 @@ def translate_error(error: Exception, location: Path | str, *, subject: str, ver
             f"{location} is locked: it is held by another SQLite connection that is not a raftkit node",
             subject=subject,
             verb=verb,
-            hint=f"close the program that has it open; find it with: fuser {location}",
+            hint=f"close the program that has it open; find it with: fuser {shell_word(location)}",
         )
     if is_shortage(error):
         hint = "raise the process's limit of memory or open files, then restart the node"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import re
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
 from raftkit_core.types.ids import DEFAULT_GROUP
+from raftkit_core.util.shell_words import shell_word
 
 current_group = ContextVar("raftkit_group", default=DEFAULT_GROUP)
 """The group for which the running code works. Tasks and callbacks inherit it."""
@@ -34,7 +34,7 @@ def advice_for(group: str, text: str) -> str:
     """Add ``--group`` to the commands in ``text``, so that whoever copies one does not change another group."""
     if group == DEFAULT_GROUP:
         return text
-    return _COMMAND.sub(lambda _: f"raftkit --group {shlex.quote(group)} ", text)
+    return _COMMAND.sub(lambda _: f"raftkit --group {shell_word(group)} ", text)
 
 
 def name_groups_in(*loggers: str) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import sys
 
+from raftkit_core.util.shell_words import shell_word
+
 ENVIRONMENT = f"the environment {sys.prefix}"
 """After ``uv tool install`` or pipx, this is not the one in which the user's ``pip`` installs."""
 INSTALL_PREFIX = f"for {ENVIRONMENT}, in raftkit's source folder: pip install "
@@ -21,7 +23,7 @@ def install_hint(*distributions: str) -> str:
         url = f"git+{origin['url']}@{origin['vcs_info']['commit_id']}"
     except (PackageNotFoundError, KeyError, ValueError):
         return INSTALL_PREFIX + " ".join(f"./{name}" for name in names)
-    return f"for {ENVIRONMENT}: pip install " + " ".join(f'"{url}#subdirectory={name}"' for name in names)
+    return f"for {ENVIRONMENT}: pip install " + " ".join(shell_word(f"{url}#subdirectory={name}") for name in names)
 
 
 def upgrade_hint(adapter: object) -> str:

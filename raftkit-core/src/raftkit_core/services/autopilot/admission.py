@@ -32,6 +32,7 @@ from raftkit_core.types.autopilot import (
 from raftkit_core.types.ids import NodeId, is_node_id
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import Node, with_set_priority
+from raftkit_core.util.shell_words import shell_word
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -183,7 +184,10 @@ class Admission:
         if known is not None:
             return self._member_refusal(announcement, known, policy, observations[node_id])
         if node_id in self._store.barred:
-            return f"{node_id} was removed by an operator; to take it back: raftkit member add {node_id} {node.peer}"
+            return (
+                f"{node_id} was removed by an operator;"
+                f" to take it back: raftkit member add {node_id} {shell_word(node.peer)}"
+            )
         if policy is None:
             return OFF
         if not policy.admits(node_id):
