@@ -23,6 +23,7 @@ MAY = {
     "network/messages/accepting.py": {"secrets"},  # a ticket that no stranger may guess; the simulator has no sockets
     "replicated/leader/index_look_up.py": {"datetime", "uuid"},  # types of the state
     "node/raft.py": {"random"},  # the default of an argument
+    "replicated/calls.py": {"time"},  # spaces the log's errors about dropped calls, from any thread
     "replicated/encoding/copier.py": {"datetime"},
     "replicated/encoding/datatypes.py": {"datetime", "uuid"},  # types of the state
     "replicated/encoding/values.py": {"datetime"},
