@@ -66,6 +66,9 @@ SEARCHES = [
     ),
     seeded(("clients",), 6, "suites/client_simulation/test_shared_watches.py", "http/rights/test_nothing_outside.py"),
     seeded(("clients",), 10, "suites/client_simulation/test_read_write_locks.py"),
+    seeded(
+        ("overload",), 6, *(f"suites/client_simulation/overload/test_{name}.py" for name in ("overload", "fairness"))
+    ),
     classes(100, "edited_programs", "against_plain_python", "copier"),
     classes(40, "leader_programs", "queries_beside_writes", "rows"),
     classes(8, "indexes_against_a_scan", "indexes_in_batches", "random_edits"),

@@ -4,6 +4,7 @@ import itertools
 from math import inf
 
 import pytest
+from seeding import seeds
 
 from raftkit_core.runtime import fair_queue
 from raftkit_core.runtime.burst_window import BurstWindow
@@ -12,6 +13,7 @@ from raftkit_core.services.forward_window import ForwardWindow
 from raftkit_core.services.lease_reads import LeaseReads
 from raftkit_core.services.sessions import SessionService
 from suites.client_simulation.overload import fitting_work
+from suites.client_simulation.overload.cases import marked, split
 from suites.client_simulation.overload.fairness import violations
 from suites.client_simulation.overload.ways import WAYS_WITH_A_TIMEOUT as WAYS
 
@@ -53,12 +55,10 @@ MUTANTS = {
     "lease_waits_for_the_backlog": ((LeaseReads, "_may_pass", never), "apply/embedded/write_many", LOSES),
 }
 """The patch of each mutant, a case, and the rule that must find the mutant in it."""
+IN_A_RELEASE, OTHERS = split(CASES, IN_EVERY_RUN | {tuple(case.split("/")) for _, case, _ in MUTANTS.values()})
 
 
-@pytest.mark.parametrize(
-    ("bottleneck", "way", "load"),
-    [pytest.param(*case, marks=[pytest.mark.thorough] * (case not in IN_EVERY_RUN)) for case in CASES],
-)
+@pytest.mark.parametrize(("bottleneck", "way", "load"), marked(IN_A_RELEASE, IN_EVERY_RUN))
 def test_modest_callers_are_served(bottleneck, way, load):
     assert violations(bottleneck, way, load) == {}
 
@@ -69,6 +69,13 @@ def test_modest_callers_are_served(bottleneck, way, load):
 )
 def test_work_that_fits_in_the_order_of_its_arrival_also_fits_in_turns(seed):
     assert fitting_work.failures(seed) == {}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", seeds(1))
+def test_modest_callers_are_served_in_the_other_cases(seed):
+    case = OTHERS[seed % len(OTHERS)]
+    assert violations(*case, seed) == {}, case
 
 
 @pytest.mark.thorough

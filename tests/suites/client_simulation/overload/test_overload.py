@@ -4,6 +4,7 @@ import itertools
 from math import inf
 
 import pytest
+from seeding import seeds
 
 import raftkit_http.client.retry
 from raftkit_core.runtime import backlog
@@ -12,6 +13,7 @@ from raftkit_core.services import host, query_queue
 from raftkit_core.services.forward_window import ForwardWindow
 from raftkit_core.sessions.retry import QueueProgress
 from raftkit_core.types.condition import WriteCondition
+from suites.client_simulation.overload.cases import marked, split
 from suites.client_simulation.overload.rules import violations
 from suites.client_simulation.overload.run import PATTERNS, run
 from suites.client_simulation.overload.ways import WAYS
@@ -57,14 +59,19 @@ MUTANTS = {
     "queries_have_no_limit": ((query_queue, "RUNNING_QUERIES_MIN", inf), "reports/embedded/twice", "capacity_is_used"),
 }
 """The patch of each mutant, a case, and the rule that must find the mutant in it."""
+IN_A_RELEASE, OTHERS = split(CASES, IN_EVERY_RUN | {tuple(case.split("/")) for _, case, _ in MUTANTS.values()})
 
 
-@pytest.mark.parametrize(
-    ("bottleneck", "way", "pattern"),
-    [pytest.param(*case, marks=[pytest.mark.thorough] * (case not in IN_EVERY_RUN)) for case in CASES],
-)
+@pytest.mark.parametrize(("bottleneck", "way", "pattern"), marked(IN_A_RELEASE, IN_EVERY_RUN))
 def test_the_rules_hold(bottleneck, way, pattern):
     assert violations(run(bottleneck, way, pattern)) == {}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", seeds(1))
+def test_the_rules_hold_in_the_other_cases(seed):
+    case = OTHERS[seed % len(OTHERS)]
+    assert violations(run(*case, seed)) == {}, case
 
 
 @pytest.mark.thorough
