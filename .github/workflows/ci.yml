@@ -4,6 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_dispatch: # all parts of .ci/release, side by side
   schedule:
     - cron: "17 2 * * *"
 
@@ -11,14 +12,28 @@ permissions:
   contents: read
 
 jobs:
+  commands:
+    runs-on: ubuntu-latest
+    outputs:
+      list: ${{ steps.choose.outputs.list }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: choose
+        run: |
+          case $GITHUB_EVENT_NAME in
+            schedule) echo "explore 60" ;;
+            workflow_dispatch) .ci/release --list | sed 's/^/release /' ;;
+            *) printf '%s\n' "run lint site demo default wheels" "run slow" "run newest-release" \
+                 "run hosts short simulators shortage-sample" ;;
+          esac | jq --raw-input --raw-output --null-input '"list=\([inputs])"' >> "$GITHUB_OUTPUT"
+
   linux:
     name: ${{ matrix.command }}
+    needs: commands
     strategy:
       fail-fast: false
       matrix:
-        command: >-
-          ${{ fromJSON(github.event_name == 'schedule' && '["explore 60"]' ||
-          '["run lint site demo default wheels", "run slow", "run newest-release", "run hosts short simulators shortage-sample"]') }}
+        command: ${{ fromJSON(needs.commands.outputs.list) }}
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
