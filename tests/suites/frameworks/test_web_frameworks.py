@@ -32,7 +32,7 @@ def test_a_node_in_fastapi_transfers_leadership_when_uvicorn_stops(shop: Shop) -
         until(shop.serves)
         assert shop.ask("POST", "/add/bolt?count=2") == (200, 2)
         assert shop.ask("POST", "/take/bolt") == (200, 1)
-        assert shop.ask("POST", "/take/bolt?count=2") == (409, {"detail": "not 2 of bolt"})
+        assert shop.ask("POST", "/take/bolt?count=2") == (409, {"detail": "fewer than 2 of bolt in stock"})
     assert server.returncode in (0, -15)
     with shop.running(typed("fastapi_app")):
         until(shop.serves)
@@ -72,7 +72,9 @@ def test_a_web_server_forwards_requests_to_the_cluster_and_reports_their_outcome
         with shop.node() as node:
             until(shop.serves)
             answers = [shop.ask(method, "/take/bolt") for _ in range(7)]
-            assert answers == [(200, left(5 - number)) for number in range(6)] + [(409, {"detail": "not 1 of bolt"})]
+            assert answers == [(200, left(5 - number)) for number in range(6)] + [
+                (409, {"detail": "fewer than 1 of bolt in stock"})
+            ]
             node.kill()
             node.wait()
             # A worker that has not noticed the failure sends one more request, whose outcome is unknown.
