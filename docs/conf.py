@@ -45,17 +45,23 @@ include_patterns += [
     for target in re.findall(r"\]\(([\w./-]+)\)", page.read_text())
     if target.endswith(tuple(LANGUAGES))
 ]
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinx_copybutton"]
+copybutton_prompt_text = "$ "
+copybutton_line_continuation_character = "\\"
 myst_heading_anchors = 4
 smartquotes = False  # they would turn --force into a dash and a word
 html_theme = "furo"
 html_title = "raftkit"
 html_copy_source = False
 html_show_copyright = False
+html_static_path = ["static"]
+html_js_files = ["moved.js"]
 html_extra_path = ["site"]  # index.html, which leads to README.html
 
 SECTION = re.compile(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", re.DOTALL | re.MULTILINE)
 PAGE = re.compile(r"\]\(([\w./-]+)\.md\)")
+API_HEADING = re.compile(r"^#{3,4} (?!RaftError$)(?P<name>[\w.]+)$", re.MULTILINE)  # that one stands twice
+SEARCHED_PAGES = [*(f"docs/python/{page}" for page in ("nodes", "clients", "classes", "keys")), "docs/reference/errors"]
 PYTHON_PAGE = re.compile(r"\]\((\.\./python/[\w-]+)\.md")
 
 
@@ -84,6 +90,18 @@ def _shorten_contents(app: Sphinx, name: str, source: list[str]) -> None:
         source[0] = "---\ntocdepth: 3\n---\n" + source[0]
 
 
+def _declare_objects(app: Sphinx, name: str, source: list[str]) -> None:
+    """Declare the classes and methods to Sphinx, so that its search lists them first, and leads to their headings."""
+
+    def declared(heading: re.Match[str]) -> str:
+        kind = "method" if "." in heading["name"] else "class" if heading["name"][0].isupper() else "function"
+        directive = f"```{{py:{kind}}} {heading['name']}\n:no-typesetting:\n:no-contents-entry:\n```"
+        return f"{heading[0]}\n\n{directive}"
+
+    if name in SEARCHED_PAGES:
+        source[0] = API_HEADING.sub(declared, source[0])
+
+
 def _show_file(app: Sphinx, name: str, source: list[str]) -> None:
     file = Path(app.env.doc2path(name)).name
     for ending, language in LANGUAGES.items():
@@ -95,4 +113,5 @@ def _show_file(app: Sphinx, name: str, source: list[str]) -> None:
 def setup(app: Sphinx) -> None:
     app.connect("source-read", _show_file)
     app.connect("source-read", _shorten_contents)
+    app.connect("source-read", _declare_objects)
     app.connect("source-read", _add_navigation)

@@ -6,7 +6,15 @@ import subprocess
 import pytest
 from old_version import RELEASES, ROOT, releases_since, why_not
 
-from repository.docs.test_docs_links import DOCS, LINK, POINTERS, QUOTED_HEADING, anchors, missing_headings
+from repository.docs.test_docs_links import (
+    DOCS,
+    LINK,
+    POINTERS,
+    QUOTED_HEADING,
+    anchors,
+    former_anchors,
+    missing_headings,
+)
 
 pytestmark = pytest.mark.released
 
@@ -32,3 +40,14 @@ def test_what_the_release_names_in_the_manual_is_still_there(version):
     assert pages or QUOTED_HEADING.search(text)
     assert not [page for page in pages if not is_reachable(*page)]
     assert not missing_headings(QUOTED_HEADING.findall(text))
+
+
+def test_the_anchors_of_the_former_python_api_lead_on(tmp_path):
+    if reason := why_not(RELEASES["0.1.21"]):
+        pytest.skip(reason)
+    show = ["git", "show", f"{RELEASES['0.1.21']}:docs/python/applications.md"]
+    (former := tmp_path / "former.md").write_bytes(
+        subprocess.run(show, cwd=ROOT, capture_output=True, check=True).stdout
+    )
+    index = DOCS / "python/applications.md"
+    assert anchors(former) - anchors(index) - former_anchors(index) == set()

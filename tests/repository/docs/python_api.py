@@ -42,10 +42,10 @@ STATEMENTS = {
 }
 
 OPENINGS = {
-    "applications": (
-        "Nodes, classes and clients",
-        ("open_raft", "Raft", "SyncRaft", "Replicated", "command", "query", "Client", "SyncClient", "Config"),
-    ),
+    "nodes": ("Nodes and their settings", ("open_raft", "Raft", "SyncRaft", "Config")),
+    "clients": ("The two clients", ("Client", "SyncClient")),
+    "classes": ("Declaring a class", ("Replicated", "command", "query")),
+    "keys": ("Calls of every node and client", ("WriteCalls", "ReadCalls", "KeyCalls", "LockClient")),
     "plugins": ("The three contracts", ("RaftLogStorage", "RaftStateMachine", "RaftNetwork", "RaftNetworkFactory")),
 }
 """The title and the names of the section that opens a page. All other names stand under their module."""
@@ -122,6 +122,13 @@ PAGES = {
 }
 """The modules of each page, in order. A module is documented on the first page that lists it, and a name under the
 first module that exports it."""
+TOPICS = {
+    "keys": "*.locks.* *.types.locks *.types.kv *.types.keys *.kv.* raftkit_core.client.calls",
+    "classes": "*.replicated.* *.recipes *.recipes.* *.offline.reading raftkit_core.client.data",
+    "clients": "raftkit_http* *.sessions.* *.types.session raftkit_core.client.* raftkit_core.errors",
+    "nodes": "*",
+}
+"""The page ``applications`` is the index of these pages. A name goes to the first that lists its defining module."""
 
 
 @cache
@@ -155,6 +162,12 @@ def page_of(module: ModuleType) -> str:
     )
 
 
+def _page_for(module: ModuleType, defined_in: str) -> str:
+    if (page := page_of(module)) != "applications":
+        return page
+    return next(topic for topic, text in TOPICS.items() if any(fnmatchcase(defined_in, each) for each in text.split()))
+
+
 class Home(NamedTuple):
     """Where a class or function is described."""
 
@@ -171,7 +184,7 @@ def _homes() -> dict[Any, Home]:
     homes: dict[Any, Home] = {}
     for module, name, thing in public_names():
         if _is_definition(thing) and not _is_error(thing):
-            page = page_of(module)
+            page = _page_for(module, thing.__module__)
             homes.setdefault(thing, Home(page, module, name, page in OPENINGS and name in OPENINGS[page][1]))
     first = sorted(
         (thing for thing, home in homes.items() if home.opens_page),
@@ -194,19 +207,55 @@ def _is_error(thing: Any) -> bool:
     return inspect.isclass(thing) and issubclass(thing, RaftError) and thing is not RaftError
 
 
-def _link(thing: Any, page: str) -> str:
+def public_errors() -> list[type[RaftError]]:
+    return list(dict.fromkeys(thing for _, _, thing in public_names() if _is_error(thing)))
+
+
+def _link(thing: Any, page: str, member: str = "") -> str:
+    if _is_error(thing):
+        return f"[`{thing.__name__}`](../reference/errors.md#{thing.__name__.lower()})"
     home = _homes()[thing]
     file = "" if home.page == page else home.page.replace("_", "-") + ".md"
-    return f"[`{home.name}`]({file}#{home.anchor})"
+    return f"[`{member or home.name}`]({file}#{_anchor(thing, member)})"
+
+
+def _anchor(thing: Any, member: str = "") -> str:
+    return (_homes()[thing].name + member).lower() if member else _homes()[thing].anchor
+
+
+def _marks(*anchors: str) -> str:
+    """Anchors that releases had. The next link leads to the new place, and ``docs/static/moved.js`` follows it."""
+    return "".join(f'<a id="{each}"></a>' for each in anchors)
+
+
+def _render_index() -> Iterator[str]:
+    """Name each class and function for applications. Until 0.1.21, this page described them all."""
+    modules = [module for module in public_modules() if page_of(module) == "applications"]
+    former = "nodes-classes-and-clients", *(module.__name__.replace(".", "") for module in modules)
+    yield from (_marks(*former), "")
+    used: Counter[str] = Counter()
+    for page in "classes", "nodes", "clients", "keys":
+        title = (ROOT / f"docs/python/{page}.md").read_text().partition("\n")[0].removeprefix("# ")
+        yield from (f"**[{title}]({page}.md):**", "")
+        things = sorted((thing for thing, home in _homes().items() if home.page == page), key=_anchor)
+        for thing in things:
+            members = _headed(thing) if inspect.isclass(thing) else ()
+            slugs = _anchor(thing), *(_anchor(thing, member) for member in members)
+            anchors = [f"{slug}-{used[slug]}".removesuffix("-0") for slug in slugs]  # Query.watch and QueryWatch
+            used.update(slugs)
+            yield _marks(*anchors) + _link(thing, "applications") + ("." if thing is things[-1] else ",")
+        yield ""
 
 
 def render(page: str) -> str:
+    if page == "applications":
+        return "\n".join(_render_index())
     lines = [f"## {OPENINGS[page][0]}", ""] if page in OPENINGS else []
     for thing, home in _homes().items():
         if home.page == page and home.opens_page:
             lines += [f"### {home.name}", "", f"Import it from `{home.module.__name__}`.", "", *_described(thing)]
     for module in public_modules():
-        if page_of(module) == page:
+        if page_of(module) == ("applications" if page in TOPICS else page):
             lines += _module(module, page)
     return _with_links("\n".join(lines), page)
 
@@ -215,6 +264,7 @@ def _with_links(text: str, page: str) -> str:
     """Link the names of public classes, outside code blocks and their own section."""
     counts = Counter(home.name for home in _homes().values())
     known = {home.name: thing for thing, home in _homes().items() if counts[home.name] == 1}
+    known = {error.__name__: error for error in public_errors()} | known
     section = ""
 
     def link(found: re.Match[str]) -> str:
@@ -232,29 +282,37 @@ def _task_of(member: str) -> tuple[int, str]:
     return min(fitting)[1:]
 
 
-def _index(name: str, members: list[str]) -> Iterator[str]:
-    """Links to the ``members`` that have a heading."""
-    for task, group in groupby(members, lambda member: _task_of(member)[1] if name in BY_TASK else "Members"):
-        yield from (f"**{task}:** " + ", ".join(f"[`{each}`](#{name.lower()}{each.lower()})" for each in group), "")
+def _index(cls: type) -> Iterator[str]:
+    """Links to the members that have a heading, here or in the class that describes them."""
+    name, page = _homes()[cls].name, _homes()[cls].page
+    for task, group in groupby(_headed(cls), lambda member: _task_of(member)[1] if name in BY_TASK else "Members"):
+        links = []
+        for member in group:
+            owner = _owner(cls, member)
+            links.append(("" if owner is cls else _marks(_anchor(cls, member))) + _link(owner, page, member))
+        yield from (f"**{task}:** " + ", ".join(links), "")
 
 
 def _module(module: ModuleType, page: str) -> Iterator[str]:
     values, errors, elsewhere, described = [], [], [], []
     for name in module.__all__:
         thing = getattr(module, name)
+        if _page_for(module, thing.__module__ if _is_definition(thing) else module.__name__) != page:
+            continue
         if not _is_definition(thing):
             values += [] if inspect.ismodule(thing) else _value(module, name)
         elif _is_error(thing):
-            errors.append(f"`{name}`")
+            errors.append(_link(thing, page))
         elif _homes()[thing].module is not module or _homes()[thing].opens_page:
             elsewhere.append(_link(thing, page))
         else:
             described += [f"### {name}", "", *_described(thing)]
-    yield from (f"## {module.__name__}", "", *(_code("\n".join(values)) if values else ()))
+    if values or errors or elsewhere or described:
+        yield from (f"## {module.__name__}", "", *(_code("\n".join(values)) if values else ()))
     if elsewhere:
         yield from (f"It also exports {', '.join(elsewhere)}.", "")
     if errors:
-        yield from (f"Its [errors](../reference/errors.md) are {', '.join(errors)}.", "")
+        yield from (f"Its errors are {', '.join(errors)}.", "")
     yield from described
 
 
@@ -319,16 +377,13 @@ def _function_of(member: Any) -> Any:
     return member.function if isinstance(member, MarkedMethod) else getattr(member, "__func__", member)
 
 
-def _described(thing: Any) -> Iterator[str]:
-    """The Markdown for one name. The constructor, fields and methods without a description stand inside the class
-    definition, and each other method gets a heading. What a public base class describes is only named."""
-    name, page = _homes()[thing].name, _homes()[thing].page
-    if not inspect.isclass(thing):
-        yield from (*_code(signature(name, thing)), markdown_of(thing.__doc__), "")
-        return
+@cache
+def _own_and_inherited(cls: type) -> tuple[dict[str, tuple[str, str]], dict[type, list[str]]]:
+    """The members that the description of ``cls`` lists, and those that it leaves to each public base class."""
+    name = _homes()[cls].name
     members, inherited = {}, defaultdict(list)
-    for member, (how, about) in _members(thing).items():
-        above = [base for base in thing.__mro__[1:] if base in _homes() and member in _members(base)]
+    for member, (how, about) in _members(cls).items():
+        above = [base for base in cls.__mro__[1:] if base in _homes() and member in _members(base)]
         same = [base for base in above if _members(base)[member] == (how, about)]
         if same and name not in BY_TASK:
             inherited[same[-1]].append(f"`{member}`")
@@ -337,7 +392,45 @@ def _described(thing: Any) -> Iterator[str]:
             members[member] = how, "" if is_repeated else about
     if name in BY_TASK:
         members = {member: members[member] for member in sorted(members, key=_task_of)}
-    headed = {member: text for member, text in members.items() if text[1] and member not in fields_of(thing)}
+    return members, inherited
+
+
+@cache
+def _headed(cls: type) -> dict[str, tuple[str, str]]:
+    return {name: text for name, text in _own_and_inherited(cls)[0].items() if text[1] and name not in fields_of(cls)}
+
+
+def _likeness(cls: type, member: str) -> tuple[str, str, str]:
+    """What a member has in common with its blocking form, and with itself in a subclass."""
+    how, about = _headed(cls)[member]
+    return member, re.sub(r"@abstractmethod|async |,?\s*(?=\))|\s", "", how), about
+
+
+@cache
+def _owners() -> dict[tuple[str, str, str], type]:
+    """The class that describes each member for applications: its async form, as far up the hierarchy as possible."""
+    found = defaultdict(list)
+    for cls in (thing for thing, home in _homes().items() if home.page in TOPICS and inspect.isclass(thing)):
+        for member, (how, _) in _headed(cls).items():
+            found[_likeness(cls, member)].append(
+                ("async def" not in how, member not in vars(cls), len(cls.__mro__), cls)
+            )
+    return {likeness: min(classes, key=lambda each: each[:3])[3] for likeness, classes in found.items()}
+
+
+def _owner(cls: type, member: str) -> type:
+    return _owners()[_likeness(cls, member)] if _homes()[cls].page in TOPICS and member != "__init__" else cls
+
+
+def _described(thing: Any) -> Iterator[str]:
+    """The Markdown for one name. The constructor, fields and methods without a description stand inside the class
+    definition, and each other method gets a heading. What another public class describes is only named."""
+    name, page = _homes()[thing].name, _homes()[thing].page
+    if not inspect.isclass(thing):
+        yield from (*_code(signature(name, thing)), markdown_of(thing.__doc__), "")
+        return
+    members, inherited = _own_and_inherited(thing)
+    headed = _headed(thing)
     body = []
     for member, (how, about) in members.items():
         if member not in headed:
@@ -352,8 +445,9 @@ def _described(thing: Any) -> Iterator[str]:
         notes.append(f"**It works with** {', '.join(uses)}.")
     notes += [f"**From {_link(base, page)}:** {', '.join(names)}." for base, names in inherited.items()]
     yield from (line for note in notes for line in (note, ""))
-    yield from _index(name, list(headed)) if len(headed) > 3 else ()
-    for member, (how, about) in headed.items():
+    own = {member: text for member, text in headed.items() if _owner(thing, member) is thing}
+    yield from _index(thing) if len(headed) > 3 or own != headed else ()
+    for member, (how, about) in own.items():
         yield from (f"#### {name}.{member}".replace("__init__", r"\_\_init\_\_"), "", *_code(how), about, "")
 
 
@@ -461,7 +555,12 @@ def fields_of(cls: type) -> dict[str, tuple[str, str]]:
                     target = each.targets[0]
                 name = ast.unparse(target).removeprefix("self.") if target is not None else "_"
                 if name.isidentifier() and not name.startswith("_"):
-                    found.setdefault(name, (_declared(name, each, scope), markdown_of(about)))
+                    declared = _declared(name, each, scope)
+                    value = inspect.getattr_static(cls, name, ...)
+                    is_constant = isinstance(value, bool | int | float | str) and not isinstance(value, Enum)
+                    if scope is tree and is_constant and value != vars(base).get(name):  # a subclass has set another
+                        declared = f"{declared.partition(' = ')[0]} = {value!r}"
+                    found.setdefault(name, (declared, markdown_of(about)))
     return found
 
 

@@ -17,6 +17,8 @@ from pathlib import Path
 
 import msgspec
 
+from raftkit_core.errors import RaftError
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from raftkit_cli.invocation.exit_codes import exit_code_of
@@ -43,24 +45,27 @@ def render_settings() -> str:
 
 
 def render_errors() -> str:
-    lines = ["| code and class | meaning, and what to do | outcome | exit | HTTP |", "|---|---|---|---|---|"]
-    for code, kind in ERRORS_BY_CODE.items():
-        meaning = python_api.markdown_of(kind.__doc__)
-        fields = [
-            f"`{code}` `{kind.__name__}`",
-            f"{meaning} **Next:** {HINTS[code]}" if code in HINTS else meaning,
-            kind.default_outcome + (", retryable" if kind.default_retryable else ""),
-            str(exit_code_of(code)),
-            str(status_of(kind.__new__(kind))),
+    lines = []
+    for kind in dict.fromkeys([*ERRORS_BY_CODE.values(), *python_api.public_errors()]):
+        base = next(each for each in kind.__mro__[1:] if not each.__name__.startswith("_"))
+        facts = [
+            f"Code `{kind.code}`",
+            f"outcome `{kind.default_outcome}`",
+            *["retryable"] * kind.default_retryable,
+            f"exit status {exit_code_of(kind.code)}",
+            f"HTTP {status_of(kind.__new__(kind))}",
         ]
-        lines.append(f"| {' | '.join(map(cli_page.cell, fields))} |")
-    return "\n".join(lines) + "\n"
+        facts += [] if base in (RaftError, Exception) else [f"a subclass of `{base.__name__}`"]
+        meaning = " ".join(python_api.markdown_of(kind.__doc__).split())
+        hint = f" **Next:** {cli_page.cell(HINTS[kind.code])}" if kind.code in HINTS else ""
+        lines += [f"### {kind.__name__}", "", meaning + hint, "", ", ".join(facts) + ".", ""]
+    return "\n".join(lines)
 
 
 PARTS: dict[str, Callable[[], str]] = {
     **figures.PARTS,
     "metrics": served_metrics.table,
-    **{f"api_{page}": partial(python_api.render, page) for page in python_api.PAGES},
+    **{f"api_{page}": partial(python_api.render, page) for page in [*python_api.PAGES, *python_api.TOPICS]},
     "totals": totals.render,
     "cli": cli_page.render,
     "settings": render_settings,

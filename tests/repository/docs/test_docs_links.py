@@ -32,6 +32,11 @@ def anchors(page):
     return found
 
 
+def former_anchors(page):
+    """The anchors of headings that have moved. Today's pages must not link to them."""
+    return set(re.findall(r'<a id="([^"]+)">', page.read_text()))
+
+
 def missing_headings(titles):
     """Return the ``titles`` that are not part of any heading of the manual."""
     headings = "\n".join(line for page in DOCS.rglob("*.md") for line in re.findall(r"^#+ .*", prose(page), re.M))
