@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from http.client import HTTPConnection
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -99,3 +100,28 @@ def test_a_first_start_can_be_corrected_only_until_something_is_stored(raftkit, 
     finally:
         raftkit("local", "down", endpoint=None)
     assert "has --storage sqlite:raft.db" in up("--storage segments:log").stderr
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("mistake", ["--storage redis", "--state-machine redis-kv"])
+def test_only_a_cluster_whose_first_start_has_failed_forgets_its_options(raftkit, mistake):
+    port, closed = free_ports(2)
+
+    def up(flags=""):
+        return raftkit(*f"local up --dir data --nodes 1 --base-port {port} {flags}".split(), endpoint=None)
+
+    def down():
+        raftkit("local", "down", "--dir", "data", endpoint=None)
+
+    try:
+        assert [up(f"{mistake}://127.0.0.1:{closed}").exit_code != 0 for _ in range(2)] == [True, True]
+        corrected = up()
+        assert corrected.exit_code == 0, corrected.stderr
+        assert f"no longer hold: {mistake.split()[0]}" in corrected.stderr
+        down()
+        Path("data").rename("former")
+        assert up("--storage sqlite:raft.db --cluster kept").exit_code == 0
+        down()
+        assert raftkit.json("local", "up", "--dir", "data", endpoint=None)["data"]["cluster"] == "kept"
+    finally:
+        down()

@@ -23,6 +23,7 @@ def set_aside_if_unused(invocation: Invocation, folder: ClusterFolder) -> bool:
         aside = Path(tempfile.mkdtemp(prefix="failed-", dir=folder.path))
         for name in STATE_FILE, *(node.id for node in nodes):
             (folder.path / name).rename(aside / name)
+    folder.failed_start.unlink(missing_ok=True)
     invocation.out.note(f"The earlier start has stored nothing. Its files are now in {aside}")
     return True
 
