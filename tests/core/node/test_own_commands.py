@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.errors import BadCommand, BadRequest, RaftError
+from raftkit_core.state_machine.interface import MsgspecCodec
 from raftkit_core.state_machine.set_order import with_sorted_sets
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.ports import free_urls
@@ -317,3 +318,22 @@ def test_a_command_without_sets_is_encoded_as_before():
 
 def test_a_blocking_client_with_a_codec_can_be_passed_to_another_process():
     assert multiprocessing.reduction.ForkingPickler.dumps(SyncClient(free_urls(1), codec=echo_of(int).codec))
+
+
+async def test_each_blocking_client_copies_its_codec_if_it_can():
+    class Counting:
+        """It stands for a codec that is not thread-safe."""
+
+        count = 0
+
+        def encode_command(self, command):
+            self.count += 1
+            return msgspec.msgpack.encode(self.count)
+
+    class Uncopyable(MsgspecCodec): ...
+
+    async with Cluster() as cluster:
+        await cluster.open(echo_of(int))
+        codecs = [Counting()] * 2 + [Uncopyable(int, int)]
+        clients = [await cluster.client(kind=SyncClient, codec=each) for each in codecs]
+        assert [await asyncio.to_thread(each.write, 7) for each in clients] == [1, 1, 7]
