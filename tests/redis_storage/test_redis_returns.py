@@ -290,15 +290,16 @@ async def test_a_node_that_has_lost_a_job_stops_for_a_restart_once_its_data_is_b
         assert "needs a restart" in str(await eventually(lambda: raft.fatal))
 
 
-@pytest.mark.parametrize("loss", ["restart", "FLUSHDB"])
+@pytest.mark.parametrize("loss", ["restart", "relaxed restart", "FLUSHDB"])
 async def test_a_write_to_a_state_that_stays_lost_stops_the_node_and_a_start_rebuilds_it(volumes, tmp_path, loss):
     async with InFolders(tmp_path, 1, settings=FAST, may_fail=True) as cluster:
         waits = "timeout_ms=1s&loading_timeout_ms=" + ("1ms" if loss == "restart" else "1h")
+        waits += "&durability=relaxed" if loss == "relaxed restart" else ""
         cluster.options["state_machine"] = f"redis-kv://127.0.0.1:{volumes.server.port}?{waits}"
         raft = await cluster.start("n1")
         await cluster.initialize()
         await cluster.write(5)
-        volumes.mount("empty") if loss == "restart" else volumes.server.command("FLUSHDB")
+        volumes.server.command("FLUSHDB") if loss == "FLUSHDB" else volumes.mount("empty")
         with suppress(RaftError):
             await raft.kv_put("other", b"")
         assert "is empty" in str(await eventually(lambda: raft.fatal))
