@@ -1,9 +1,9 @@
 """A subclass of ``str`` is text. ``released/test_same_results.py`` tries it for each parameter of each method."""
 
 import asyncio
-from collections import deque
+from collections import UserString, deque
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Flag, StrEnum
 from typing import Any, NamedTuple
 
 import msgspec
@@ -14,7 +14,7 @@ from lookalikes import TEXTS, Data, Text
 from pydantic import BaseModel, HttpUrl
 
 from raftkit_core import Replicated, command, query
-from raftkit_core.errors import BadCommand, RaftError
+from raftkit_core.errors import BadCommand, BadRequest, RaftError
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.testing import rehearse
 from raftkit_core.types.kv import Put
@@ -111,6 +111,26 @@ def test_a_rehearsal_takes_text_too_and_leaves_the_arguments_alone():
     given = arguments(tomlkit.string("a"))
     assert rehearse(notes("leader")).kinds(*given).result()[:7] == ["str a"] * 7
     assert type(given[2].item) is not str
+
+
+def test_a_record_that_keeps_its_text_when_it_is_copied_is_refused():
+    class Immutable(Line):
+        def __deepcopy__(self, copies):
+            return self
+
+    text, by_name, _, *others = arguments("a")
+    with pytest.raises(BadCommand, match="Text"):
+        rehearse(notes("leader")).kinds(text, by_name, Immutable(Text("a")), *others).result()
+
+
+@each_connection("leader", "Client")
+async def test_a_value_that_consists_of_its_own_kind_is_not_text(kind):
+    async with connected(kind) as cluster:
+        for value in UserString("a"), Flag("Mode", "FAST").FAST:
+            with pytest.raises(BadRequest, match="a name is printable text"):
+                cluster.handle.lock(value)
+            with pytest.raises(BadRequest, match="must be a str"):
+                await cluster.handle.kv_ttl(value)
 
 
 @each_connection("leader", "follower", "SyncRaft", "raftkit_cluster")

@@ -27,10 +27,12 @@ def plain(value: T) -> T:
         converted = as_text(value)
     elif isinstance(value, Mapping):
         converted = {plain(key): plain(each) for key, each in value.items()}
-    elif type(value) in (tuple, set, frozenset):
+    elif type(value) in (list, tuple, set, frozenset):
         converted = type(converted)(map(plain, converted))
     elif isinstance(value, msgspec.Struct):
         converted = msgspec.structs.replace(value, **plain(msgspec.structs.asdict(value)))
     elif isinstance(value, Iterable) and not isinstance(value, bytes | bytearray | memoryview):
-        converted = list(map(plain, value))
+        items = list(value)
+        if type(value) not in map(type, items):  # a UserString or a Flag consists of its own kind, without end
+            converted = plain(items)
     return converted  # type: ignore[no-any-return]
