@@ -13,7 +13,7 @@ from connections import closed_after, connected, done, each_connection, take
 from lookalikes import TEXTS, Data, Text
 from pydantic import BaseModel, HttpUrl
 
-from raftkit_core import Replicated, command, query
+from raftkit_core import Config, Replicated, command, query
 from raftkit_core.errors import BadCommand, BadRequest, RaftError
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.testing import rehearse
@@ -131,6 +131,14 @@ async def test_a_value_that_consists_of_its_own_kind_is_not_text(kind):
                 cluster.handle.lock(value)
             with pytest.raises(BadRequest, match="must be a str"):
                 await cluster.handle.kv_ttl(value)
+
+
+def test_a_subclass_of_config_keeps_its_own_fields():
+    class Settings(Config, frozen=True, kw_only=True):
+        size: Size = Size.LARGE
+
+    settings = Settings(cluster=Text("shop"))
+    assert (type(settings.cluster), type(settings.size)) == (str, Size)
 
 
 @each_connection("leader", "follower", "SyncRaft", "raftkit_cluster")
