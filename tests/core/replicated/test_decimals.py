@@ -15,7 +15,7 @@ from raftkit_core.replicated.encoding.decimals import STEP_NUMBERS, plan_of, wit
 
 
 def read(kind, text):
-    return with_decimals(json.loads(text), plan_of(kind), text)
+    return with_decimals(json.loads(text), kind, text)
 
 
 @pytest.mark.slow
@@ -48,7 +48,7 @@ def calls_in(kind, data):
     former = sys.getprofile()
     sys.setprofile(lambda frame, event, argument: events.append(event))
     try:
-        with_decimals(data, plan_of(kind), text)
+        with_decimals(data, kind, text)
     finally:
         sys.setprofile(former)
     return events.count("call") + events.count("c_call")
@@ -76,7 +76,7 @@ def test_a_decimal_costs_a_few_calls_however_wide_its_record_is():
 
 
 def test_the_json_is_decoded_again_only_for_a_number_in_place_of_a_decimal():
-    assert with_decimals(["1.50", 1.5, 2], plan_of(tuple[Decimal, float, Decimal]), "not JSON") == ["1.50", 1.5, 2]
+    assert with_decimals(["1.50", 1.5, 2], tuple[Decimal, float, Decimal], "not JSON") == ["1.50", 1.5, 2]
 
 
 def test_many_numbers_are_replaced_in_steps():
