@@ -33,7 +33,7 @@ from suites.client_simulation.workloads import feed
 def short_run(seed):
     plan = Plan(seed)
     plan.expensive_limit = None
-    plan.scenes = [scenes.rolling_restart, operations.rebuild] if plan.has_keys else [operations.replace_member]
+    plan.scenes = [scenes.rolling_restart, operations.rebuild] if plan.has_keys else [operations.take_over_address]
     return play(plan)
 
 
@@ -100,6 +100,7 @@ def falsifications_of_the_class(history):
     stamp, wait, ack = done(history.of("stamp"))[-1], done(history.of("wait"))[0], done(history.of("ack"), result=True)
     *_, earlier, later = done(history.of("claim"), result=True)
     return {
+        "clients_stay_with_their_cluster": (history.of("visit")[0], {"ok": True, "result": "another cluster's id"}),
         "refused_learner_is_no_member": (history.of("add")[0], {"error": NotApplied(), "members_afterwards": ["n4"]}),
         "free_locks_are_granted": (history.of("acquire")[0], {"lock": "never held", "returned": history.ended}),
         "cluster_time_never_runs_ahead": (stamp, {"result": stamp.result + 10_000}),
