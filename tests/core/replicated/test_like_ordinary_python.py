@@ -102,7 +102,7 @@ def test_every_error_of_raftkit_can_be_copied(make_copy):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports are new in Python 3.15")
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="not applicable: lazy imports came with Python 3.15")
 def test_a_lazily_imported_exception_keeps_its_class(tmp_path):
     (tmp_path / "problems.py").write_text("class Closed(Exception): ...")
     program = """
@@ -235,7 +235,7 @@ def test_copying_an_object_says_what_is_wrong(make_copy):
         make_copy(rehearse(Shop))
 
 
-NEW_ALIAS = pytest.mark.skipif(sys.version_info < (3, 12), reason="the type statement is new in Python 3.12")
+NEW_ALIAS = pytest.mark.skipif(sys.version_info < (3, 12), reason="not applicable: `type` came with Python 3.12")
 JSON = "type Json = int | list[Json]\n"
 CLASS = "class A(Replicated, run_on='leader'):\n    "
 
