@@ -182,6 +182,6 @@ def _run_guarded(function: Callable[..., UserValue], *args: object) -> UserValue
 
 
 def _lend_all(container: LendingDict | StateDeque) -> None:
-    for each in list(container.values() if isinstance(container, dict) else container):
+    for each in list(container.in_order().values() if isinstance(container, dict) else container):
         if isinstance(each, LendingDict | StateDeque):
             _lend_all(each)

@@ -1,0 +1,184 @@
+"""A command costs what it touches, and a state that is replaced is freed. Work is counted, not timed."""
+
+from collections import OrderedDict
+from dataclasses import dataclass
+from itertools import islice
+from random import Random
+
+import pytest
+
+from core.replicated.working_copies import Leader, finished, no_checkpoints, on_leader
+from raftkit_core import Replicated, command, query
+from raftkit_core.errors import CommandRejected
+from raftkit_core.replicated.machine import machine_type
+from raftkit_core.replicated.running import state
+from raftkit_core.replicated.tracking.containers import StateDict
+from raftkit_core.system.machine import OUTCOMES_LEVEL, VALUES_LEVEL
+from raftkit_core.testing.conformance.machine_case import batch_of
+
+LENGTH = 4000
+ENDS = {
+    "key": lambda table: next(iter(table)),
+    "keys": lambda table: next(iter(table.keys())),
+    "values": lambda table: int(next(iter(table.values()))),
+    "items": lambda table: next(iter(table.items()))[0],
+    "reversed": lambda table: next(reversed(table)),
+    "reversed items": lambda table: next(reversed(table.items()))[0],
+}
+MISTAKES = {
+    "index": lambda table: table.keys()[0],
+    "grow": lambda table: [table.setdefault(-key - 1, 0) for key in table],
+    "shrink": lambda table: [table.pop(key) for key, _ in table.items()],
+    "shrink at the end": lambda table: [key == 9 and table.pop(0) for key in table],
+    "show": lambda table: repr(table.values()),
+}
+
+
+@dataclass
+class Order:
+    number: int
+
+    def __int__(self):
+        return self.number
+
+
+class Backlog(Replicated):
+    numbers: dict[int, int]
+    orders: dict[int, Order]
+    recent: OrderedDict[int, int]
+
+    @command
+    def add(self, name: str, first: int, count: int) -> None:
+        kind = Order if name == "orders" else int
+        getattr(self, name).update({key: kind(key) for key in range(first, first + count)})
+
+    @command
+    def take(self, name: str, end: str, is_refused: bool) -> int:
+        table = getattr(self, name)
+        key = ENDS[end](table)
+        del table[key]
+        if is_refused:
+            raise ValueError(key)
+        return key
+
+    @command
+    def edit(self, keys: list[int], count: int, is_refused: bool) -> list[list[int]]:
+        seen = edited(self.numbers, keys, count)
+        if is_refused:
+            raise ValueError
+        return seen
+
+    @command
+    def misuse(self, mistake: str) -> str:
+        try:
+            return repr(MISTAKES[mistake](self.numbers))
+        except (TypeError, RuntimeError) as error:
+            return repr(error)
+
+    @query
+    def listed(self, name: str) -> list[int]:
+        return [int(each) for each in getattr(self, name).values()]
+
+
+def edited(table, keys, count):
+    for key in keys:
+        if table.pop(key, None) is None or key % 2:
+            table[key] = key
+    return [list(islice(table, count)), list(islice(reversed(table.values()), count))]
+
+
+class Waiting:
+    """Sends each call, and returns its result."""
+
+    def __init__(self, app):
+        self.app = app
+
+    def __getattr__(self, name):
+        return lambda *arguments: getattr(self.app, name)(*arguments).result()
+
+
+class Node:
+    """A machine that runs each command itself, under the rules of ``system_level``."""
+
+    def __init__(self, kind, system_level):
+        self.machine = machine_type.__wrapped__(kind)()
+        self.machine.system_level = system_level
+        self.machine.reset()
+        self.app = kind(self)
+
+    def write(self, call):
+        results = self.machine.apply(batch_of(1, [call]))
+        (result,) = results if isinstance(results, list) else finished(results)
+        if isinstance(result, CommandRejected):
+            raise result
+        return result
+
+    read = Leader.read
+
+
+@pytest.fixture(params=[OUTCOMES_LEVEL, VALUES_LEVEL, "on the leader"])
+def started(request, monkeypatch):
+    no_checkpoints(monkeypatch)
+    if request.param == "on the leader":
+        return lambda: Waiting(Leader(on_leader(Backlog)).app)
+    return lambda: Waiting(Node(Backlog, request.param).app)
+
+
+@pytest.fixture
+def sorted_tables(monkeypatch):
+    lengths, in_order = [], StateDict.in_order
+
+    def counted(table):
+        lengths.extend([len(table)] * (table.lost_order() is not None))
+        return in_order(table)
+
+    monkeypatch.setattr(StateDict, "in_order", counted)
+    return lengths
+
+
+def refuse(method, *arguments):
+    with pytest.raises((ValueError, CommandRejected)):
+        method(*arguments, True)
+
+
+@pytest.mark.parametrize("name", ["numbers", "orders", "recent"])
+async def test_a_refused_removal_makes_no_later_command_sort_the_dict(started, sorted_tables, name):
+    backlog = started()
+    backlog.add(name, 0, LENGTH)
+    model = list(range(LENGTH))
+    for number, end in enumerate([*ENDS] * 3, LENGTH):
+        refuse(backlog.take, name, end)
+        assert backlog.take(name, end, False) == model.pop(-1 if "reversed" in end else 0)
+        backlog.add(name, number, 1)
+        model.append(number)
+    assert sorted_tables == []
+    assert backlog.listed(name) == backlog.listed(name) == model
+    assert len(sorted_tables) <= 1, "a whole scan sorts it once"
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_an_unsorted_dict_has_the_order_of_a_plain_one(started, monkeypatch, seed):
+    backlog = started()
+    monkeypatch.setattr(state, "EAGER_REORDER_KEYS", 0)
+    random, model = Random(seed), {key: key for key in range(60)}
+    backlog.add("numbers", 0, 60)
+    for _ in range(150):
+        arguments = random.choices([*list(model)[:3], *range(0, 80, 5)], k=3), random.choice([1, 2, 3, 100])
+        if random.random() < 0.5:
+            refuse(backlog.edit, *arguments)
+        else:
+            assert backlog.edit(*arguments, False) == edited(model, *arguments)
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+async def test_a_mistake_has_the_same_result_on_an_unsorted_dict(started, monkeypatch, mistake):
+    backlog = started()
+    monkeypatch.setattr(state, "EAGER_REORDER_KEYS", 0)
+    backlog.add("numbers", 0, 10)
+    refuse(backlog.take, "numbers", "key")
+    plain = {key: key for key in range(10)}
+    try:
+        expected = repr(MISTAKES[mistake](plain))
+    except (TypeError, RuntimeError) as error:
+        expected = repr(error)
+    assert backlog.misuse(mistake) == expected
