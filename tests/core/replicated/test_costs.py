@@ -10,6 +10,7 @@ import pytest
 from core.replicated.working_copies import Leader, finished, no_checkpoints, on_leader
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import CommandRejected
+from raftkit_core.replicated.leader import working_copy
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.running import state
 from raftkit_core.replicated.tracking.containers import StateDict
@@ -182,3 +183,41 @@ async def test_a_mistake_has_the_same_result_on_an_unsorted_dict(started, monkey
     except (TypeError, RuntimeError) as error:
         expected = repr(error)
     assert backlog.misuse(mistake) == expected
+
+
+class Tenants(Replicated, run_on="leader"):
+    counters: dict[int, dict[int, int]]
+
+    @command
+    def count(self, tenant: int, keys: int) -> None:
+        self.counters.setdefault(tenant, {}).update(dict.fromkeys(range(keys), keys))
+
+
+def copies_of(leader):
+    working, committed = leader.copy._state.root["counters"], leader.machine._state.root["counters"]
+    return {key: own for key, own in dict.items(working) if own is not dict.get(committed, key)}
+
+
+async def test_the_leader_copies_each_of_many_inner_dicts_once(monkeypatch):
+    no_checkpoints(monkeypatch)
+    leader = Leader(Tenants)
+    rounds = []
+    for keys in 50, 1, 2:
+        for tenant in range(100):
+            leader.app.count(tenant, keys).result()
+        rounds.append(copies_of(leader))
+    assert len(rounds[1]) == 100
+    assert all(rounds[2][tenant] is own for tenant, own in rounds[1].items())
+    assert working_copy.KEPT_ITEMS >= 64 * (20_000 + working_copy.CONTAINER_ITEMS)
+
+
+async def test_copies_count_with_the_items_that_a_command_has_added(monkeypatch):
+    no_checkpoints(monkeypatch)
+    monkeypatch.setattr(working_copy, "KEPT_ITEMS", 1000)
+    monkeypatch.setattr(working_copy, "COPY_STEP_ITEMS", 500)
+    leader = Leader(Tenants)
+    for tenant in range(20):
+        leader.app.count(tenant, 0).result()
+        leader.app.count(tenant, 218 if tenant else 600).result()
+    leader.app.count(20, 0).result()
+    assert list(copies_of(leader)) == [0, 16, 17, 18, 19], "the large one keeps its copy"

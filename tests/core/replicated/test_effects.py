@@ -231,7 +231,7 @@ class Archiving(Replicated, run_on="leader"):
 
 
 async def test_an_attribute_that_was_read_inside_another_keeps_its_unapplied_changes(monkeypatch):
-    monkeypatch.setattr(working_copy, "KEPT_COPIES", 0)
+    monkeypatch.setattr(working_copy, "KEPT_ITEMS", 0)
     leader = Leader(Archiving)
     for name in "keep", "count":
         leader.keep(leader.run(call(Archiving, name)))
@@ -247,13 +247,14 @@ async def test_a_command_that_assigns_one_value_keeps_its_timer():
 
 
 @pytest.mark.slow
-async def test_the_leader_keeps_each_value_once_and_gives_small_copies_back():
+async def test_the_leader_keeps_each_value_once_and_gives_small_copies_back(monkeypatch):
+    monkeypatch.setattr(working_copy, "KEPT_ITEMS", 64 * (working_copy.CONTAINER_ITEMS + 1))
     leader = Leader(Shop)
     for key in [*range(300), *range(300)]:
         leader.app.group(key).result()
     working, committed = leader.copy._state.root["groups"], leader.machine._state.root["groups"]
     copies = [key for key in working if dict.get(working, key) is not committed[key]]
-    assert 0 < len(copies) <= working_copy.KEPT_COPIES + 1
+    assert 0 < len(copies) <= 64 + 1
     assert all(dict.get(working[key], 0) is dict.get(committed[key], 0) for key in copies)
 
 

@@ -53,7 +53,7 @@ def check_containers(seed, monkeypatch):
         (snapshot_frames, "FRAME_VALUES", (2, 6, 16_384)),
         (effects, "UNSPLIT_ITEMS", (0, 256)),
         (working_copy, "COPY_STEP_ITEMS", (2, 1000, 1000)),
-        (working_copy, "KEPT_COPIES", (0, 0, 2)),
+        (working_copy, "KEPT_ITEMS", (0, 0, 70)),
     ):
         monkeypatch.setattr(module, name, random.choice(values))
     monkeypatch.setattr(effects, "LONG_LIST_ITEMS", seed % 3)
@@ -164,7 +164,7 @@ def check_records(seed, monkeypatch):
 
 def check_ledgers(seed, monkeypatch):
     random = Random(seed)
-    monkeypatch.setattr(working_copy, "KEPT_COPIES", random.choice((0, 64)))
+    monkeypatch.setattr(working_copy, "KEPT_ITEMS", random.choice((0, 4000)))
     world = World(random)
     leader = CheckedLeader(world.app, followers=[machine_of(world.app)])
     for _ in range(LEDGER_COMMANDS):
