@@ -1,5 +1,7 @@
 """A command costs what it touches, and a state that is replaced is freed. Work is counted, not timed."""
 
+import gc
+import weakref
 from collections import OrderedDict
 from dataclasses import dataclass
 from itertools import islice
@@ -9,13 +11,15 @@ import pytest
 
 from core.replicated.working_copies import Leader, finished, no_checkpoints, on_leader
 from raftkit_core import Replicated, command, query
-from raftkit_core.errors import CommandRejected
+from raftkit_core.errors import CommandRejected, StorageCorrupt
 from raftkit_core.replicated.leader import working_copy
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.running import state
+from raftkit_core.replicated.running.frozen import FrozenRun
+from raftkit_core.replicated.schema import query_as_json
 from raftkit_core.replicated.tracking.containers import StateDict
 from raftkit_core.system.machine import OUTCOMES_LEVEL, VALUES_LEVEL
-from raftkit_core.testing.conformance.machine_case import batch_of
+from raftkit_core.testing.conformance.machine_case import batch_of, chunks_of, meta_at, stream
 
 LENGTH = 4000
 ENDS = {
@@ -221,3 +225,70 @@ async def test_copies_count_with_the_items_that_a_command_has_added(monkeypatch)
         leader.app.count(tenant, 218 if tenant else 600).result()
     leader.app.count(20, 0).result()
     assert list(copies_of(leader)) == [0, 16, 17, 18, 19], "the large one keeps its copy"
+
+
+@pytest.fixture(params=[1, OUTCOMES_LEVEL, VALUES_LEVEL, "on the leader"])
+def filled(request, monkeypatch):
+    """Makes a machine with orders, and a weak reference to one of them. Only reference counts free anything."""
+
+    def fill():
+        node = Leader(on_leader(Backlog)) if request.param == "on the leader" else Node(Backlog, request.param)
+        Waiting(node.app).add("orders", 0, 100)
+        node.copy = None  # it has stepped down
+        return node.machine, weakref.ref(dict.get(node.machine.state.orders, 0))
+
+    no_checkpoints(monkeypatch)
+    gc.collect()
+    gc.disable()
+    yield fill
+    gc.enable()
+
+
+def count_orders():
+    return sum(type(each) is Order for each in gc.get_objects())
+
+
+async def install(machine, chunks):
+    await machine.restore(meta_at(1), stream(chunks))
+
+
+async def test_an_install_frees_the_former_state(filled):
+    machine, order = filled()
+    await install(machine, await chunks_of(machine))
+    assert order() is None
+    assert len(machine.state.orders) == 100
+
+
+async def test_a_failed_install_frees_what_it_has_loaded(filled):
+    machine, order = filled()
+    chunks = await chunks_of(machine)
+    before = count_orders()
+    with pytest.raises(StorageCorrupt):
+        await install(machine, [*chunks, b"\x00\x00\x00\x01\xc1"])
+    assert order() is not None
+    assert count_orders() == before
+
+
+async def test_who_reads_the_former_state_keeps_it_until_the_end(filled):
+    machine, order = filled()
+    chunks = await chunks_of(machine)
+    snapshot, instance = machine.snapshot(), machine.state
+    machine.reset()
+    assert len(instance.orders) == 100
+    del instance
+    assert [chunk async for chunk in snapshot] == chunks
+    del snapshot
+    assert order() is None
+
+
+async def test_a_long_query_and_a_new_leader_go_on_reading_the_former_state(monkeypatch):
+    no_checkpoints(monkeypatch)
+    kind = on_leader(Backlog)
+    leader = Leader(kind)
+    Waiting(leader.app).add("orders", 0, 100)
+    query = query_as_json(kind.__raftkit__.methods["listed"].call(("orders",), {}))
+    run = FrozenRun(leader.machine, await leader.machine.prepare_one_query(query), may_read_time=True)
+    leader.machine.reset()
+    assert len(leader.copy._state._committed.root["orders"]) == 100
+    del leader.copy
+    assert run.run() == list(range(100))

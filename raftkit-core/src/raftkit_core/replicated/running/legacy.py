@@ -644,6 +644,9 @@ class LegacyState(Unguarded):
     def converted(self, name: str, value: Any) -> Any:
         return self.shapes[name].decode(with_stack_headroom(datatypes.encode, value))[0]
 
+    def retire(self) -> None:
+        self.instance = None  # the only cycle of references
+
     def load_first(self, name: str) -> None:
         self.load(name, copy.deepcopy(self._attributes[name].initial))
 

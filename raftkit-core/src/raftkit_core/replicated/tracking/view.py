@@ -28,8 +28,10 @@ class View:
     """A copy-on-write view of the state. Before a command changes a container, the view saves a shallow copy of it. A
     shallow copy is enough because committed values are never changed in place."""
 
-    def __init__(self, encode: Callable[[UserValue], bytes]) -> None:
+    def __init__(self, encode: Callable[[UserValue], bytes], instance: object = None) -> None:
         self._encode = encode
+        self._instance = instance
+        """Keeps a state whole that is replaced meanwhile; see ``State.retire``."""
         self._kept: dict[int, tuple[Container, Contents]] = {}
         self._lost_orders: dict[int, Iterator[UserValue] | None] = {}
 
