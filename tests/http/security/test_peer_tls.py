@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from raftkit_core.clock import SystemClock
-from raftkit_core.errors import AccessDenied, ConfigError, RPCError, Unreachable
+from raftkit_core.errors import ConfigError, RPCError, Unreachable
 from raftkit_core.plugins import load_plugins
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.adapter import AdapterContext
@@ -172,9 +172,9 @@ async def test_a_removed_node_cannot_write_or_read_over_an_open_connection(autho
         await p.net.heartbeat(BEAT, 5)
         assert (await p.net.forward(ForwardRequest("write", b"1", 5000), 5)).body == b"1"
         p.service.shut_out.add("n1")
-        with pytest.raises(AccessDenied, match="n1 is not a member"):
+        with pytest.raises(Unreachable, match="n1 is not a member"):
             await p.net.forward(ForwardRequest("write", b"2", 5000), 5)
-        with pytest.raises(AccessDenied, match="n1 is not a member"):
+        with pytest.raises(Unreachable, match="n1 is not a member"):
             await p.net.read_index(ReadIndexRequest("lease", 5000), 5)
         await p.net.heartbeat(BEAT, 5)  # a leader that removes itself must still be able to send heartbeats
         assert heard(p).count("forward") == 1

@@ -20,6 +20,7 @@ from math import ceil, inf
 from typing import Any
 
 from raftkit_core.errors import (
+    AccessDenied,
     Fatal,
     IdentityError,
     NetworkError,
@@ -51,6 +52,7 @@ from raftkit_core.network.wire import (
 )
 from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
 from raftkit_core.types.messages import HelloResponse
+from raftkit_core.types.older_messages import refuses_a_node
 from raftkit_core.util.deadlines import Deadlines
 
 PENDING_CALLS_MAX = 4096
@@ -579,6 +581,11 @@ def remote_error(kind: Kind, target: NodeId, body: Any) -> RaftError:
     """Convert an error response to the exception for the caller of ``kind``. Raises: FrameError."""
     info = decode_error(body)
     typed = from_info(info)
+    if isinstance(typed, AccessDenied) and (
+        kind in (Kind.HELLO, Kind.READ_INDEX)
+        or (kind is Kind.FORWARD and refuses_a_node(info.message))  # a service may refuse the operation itself
+    ):
+        return Unreachable(f"{target} refused: {info.message}", outcome="not_applied")
     if kind is Kind.HELLO:
         return typed
     if kind in RAISED_AS_ITSELF:

@@ -38,6 +38,11 @@ def clusters_in(message: str) -> dict[str, str]:
     return {} if found is None else found.groupdict()
 
 
+def refuses_a_node(message: str) -> bool:
+    """Whether an ``AccessDenied`` of a node up to 0.1.21 is about the calling node, and not about its operation."""
+    return re.fullmatch(r"[\w.-]+ is not a member", message, re.ASCII) is not None
+
+
 def names_unsure_voters(doubt: str) -> bool:
     return doubt.endswith("may be emptied too")
 
