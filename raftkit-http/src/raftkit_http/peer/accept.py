@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -46,6 +46,8 @@ STOP_TIMEOUT = 2.0
 
 LANES = {"control": (CONTROL_KINDS | {Kind.HEARTBEATS}, CONTROL_FRAME_BYTES), "data": (DATA_KINDS, MAX_FRAME_BYTES)}
 
+_Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
 
 class PeerAdmission:
     """Checks that the peer on one connection is the node it claims to be. With ``certified``, its certificate must name
@@ -73,9 +75,11 @@ class PeerAdmission:
 
 class PeerEndpoint:
     """Accepts connections from peers for all Raft groups that are served at one address. If ``certified`` is true, each
-    peer must present a TLS certificate that contains its node id."""
+    peer must present a TLS certificate that contains its node id. ``takes_peers`` says whether a group's peers may use
+    this address."""
 
-    def __init__(self, *, certified: bool = False) -> None:
+    def __init__(self, *, certified: bool = False, takes_peers: Callable[[str], bool] = lambda group: True) -> None:
+        self._takes_peers = takes_peers
         self.certified = certified
         self.services: dict[str, RaftService] = {}
         self.refused_frames = 0
@@ -89,10 +93,18 @@ class PeerEndpoint:
     def routes(self) -> list[web.RouteDef]:
         """The routes for the listener."""
         return [
-            web.get("/raft/v1/{group}/{lane:control|data}", self._connect, allow_head=False),
-            web.put("/raft/v1/{group}/snapshot/{id}", self._snapshots.handle),
-            web.post("/raft/v1/{group}/announce", self._announcements.handle),
+            web.get("/raft/v1/{group}/{lane:control|data}", self._for_peers(self._connect), allow_head=False),
+            web.put("/raft/v1/{group}/snapshot/{id}", self._for_peers(self._snapshots.handle)),
+            web.post("/raft/v1/{group}/announce", self._for_peers(self._announcements.handle)),
         ]
+
+    def _for_peers(self, handler: _Handler) -> _Handler:
+        async def handle(request: web.Request) -> web.StreamResponse:
+            if not self._takes_peers(request.match_info["group"]):
+                return web.Response(status=404, text="this address is only for clients\n")
+            return await handler(request)
+
+        return handle
 
     async def stop(self, group: str) -> None:
         """Close the connections of ``group``."""
