@@ -17,11 +17,13 @@ from raftkit_core.errors import (
     StorageError,
     StorageFull,
 )
+from raftkit_core.runtime.index_jump import JUMP_MIN
 from raftkit_core.runtime.other_clusters import OtherClusters, refusal
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.skips import Skips
 from raftkit_core.services.store_identity import Identity, MemberProcesses
 from raftkit_core.storage.interface import RaftSnapshotStorage
+from raftkit_core.storage.snapshot_format import SnapshotHeader
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.identity import PeerIdentity
@@ -116,6 +118,8 @@ class PeerService:
         """Whether this node is looking up how many bytes it already has of a snapshot that a leader is about to
         send."""
         self._alarmed: set[NodeId] = set()
+        self._greeted_by: str | None = None
+        """The store id of the last node of this cluster that has connected."""
 
     def attach(self, core: RaftCore) -> None:
         """Attach the running node, which handles the peers' requests from now on."""
@@ -212,6 +216,7 @@ class PeerService:
                 await self._named_by(request, request.cluster_id, self._core)
         me = self._identity.current
         if self._shares_skips(request.cluster_id):
+            self._greeted_by = request.store_id
             self.skips.hear(request.node_id, request.skips or SkipReport(skipped=request.skipped))
             await self.skips.save()
         return HelloResponse(
@@ -418,6 +423,24 @@ class PeerService:
         return self.on_forward(request)
 
     # --- snapshots --------------------------------------------------------------------------------------------------
+
+    def check_origin(self, header: SnapshotHeader) -> None:
+        """Check a snapshot that no handshake vouches for. Raises: IdentityError if it is of another cluster.
+
+        A cluster that a release before 0.1.14 has recovered keeps the snapshot with its former id. That one names the
+        survivor's store, which no unrelated cluster has. Later releases write a new one when the log jumps.
+        """
+        me = self._identity.current
+        if me.cluster_id is None or header.cluster_id in (None, me.cluster_id):
+            return
+        engine = self.core.engine
+        ours = {self._greeted_by, *(node.store_id for node in engine.effective.nodes.values())} - {None}
+        has_jumped = max(index_of(header.last_log_id), index_of(engine.committed)) >= JUMP_MIN
+        if has_jumped or ours.isdisjoint(node.store_id for node in header.membership.membership.nodes.values()):
+            raise IdentityError(
+                f"the snapshot is of cluster {header.cluster_id}, but {me.node_id} belongs to {me.cluster_id}",
+                hint="to make a new cluster from a backup: raftkit snapshot restore",
+            )
 
     async def snapshot_offset(self, request: InstallSnapshotRequest, peer: PeerIdentity) -> int:
         self._check_sender(request.vote.leader_id, peer, request.meta.last_log_id)
