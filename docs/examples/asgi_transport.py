@@ -14,7 +14,7 @@ from typing import Any
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import WebSocketException
 
-from raftkit_core.errors import ConfigError
+from raftkit_core.errors import AddressInUse, ConfigError
 from raftkit_core.plugins import AdapterUrl
 from raftkit_core.plugins.transport import MessageConnection, MessageTransport
 from raftkit_core.types.adapter import AdapterContext
@@ -118,6 +118,8 @@ class AsgiTransport(MessageTransport):
     @asynccontextmanager
     async def listen(self, address: AdapterUrl, accept: Accept) -> AsyncIterator[int]:
         """The application's server has the socket."""
+        if self._endpoint.accept is not None:
+            raise AddressInUse("the endpoint has a transport already", hint="give all groups the same node id and URL")
         self._endpoint.accept = accept
         try:
             yield address.port or 0

@@ -9,6 +9,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from http.client import HTTPConnection
+from importlib import import_module
 from pathlib import Path
 from threading import Event
 
@@ -16,6 +17,8 @@ import pytest
 from live_folders import contents
 from waiting import until
 
+from raftkit_core import open_raft
+from raftkit_core.errors import AddressInUse
 from raftkit_core.testing.ports import free_ports
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(180)]
@@ -141,3 +144,18 @@ def test_the_command_reaches_a_second_port(instances):
     for url in urls.values():
         command = [sys.executable, "-m", "raftkit_cli", "-e", url, "kv", "get", "greeting"]
         assert subprocess.run(command, capture_output=True, text=True, timeout=60).stdout.strip() == "hello"
+
+
+async def test_groups_share_the_endpoint_or_are_refused(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[3] / "docs" / "examples")
+    endpoint = import_module("asgi_transport").RaftEndpoint("a secret of the cluster")
+
+    def group(name, url="asgi://127.0.0.1:8001"):
+        return open_raft("n1", group=name, storage="memory:", network=endpoint.transport(url))
+
+    async with group("east"):
+        accept = endpoint.accept
+        async with group("west"):
+            with pytest.raises(AddressInUse):
+                await group("north", "asgi://127.0.0.1:8001?tls=true")
+        assert endpoint.accept == accept

@@ -5,9 +5,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.types.membership import Node
+from raftkit_core.util.equal_functions import are_equal, parts_of
+
+
+class _Made(NamedTuple):
+    choice: object
+    """The URL, object or factory. Holding it keeps another object from passing for it."""
+    parts: object
+    address: Node | None
+    network: RaftNetworkFactory
 
 
 class SharedNetworks:
@@ -15,15 +26,25 @@ class SharedNetworks:
 
     def __init__(self) -> None:
         self._users: dict[RaftNetworkFactory, set[int]] = {}
-        self._by_address: dict[Hashable, RaftNetworkFactory] = {}
+        self._made: dict[Hashable, list[_Made]] = {}
 
-    def at(self, address: Hashable, make: Callable[[], RaftNetworkFactory]) -> RaftNetworkFactory:
-        """Return the transport that a running node already uses at ``address``. If there is none, create one with
-        ``make``."""
-        found = self._by_address.get(address)
-        if found is None or found not in self._users:
-            found = self._by_address[address] = make()
-        return found
+    def at(self, owner: Hashable, choice: object, make: Callable[[], RaftNetworkFactory]) -> RaftNetworkFactory:
+        """Return the transport that a running node of ``owner`` has got from the same URL or object ``choice``, or from
+        an equal factory with the same address. Otherwise return the one that ``make`` creates from ``choice``."""
+        known = self._made.setdefault(owner, [])
+        for each in known:
+            is_same = each.choice is choice or (isinstance(choice, str) and each.choice == choice)
+            if is_same and each.network in self._users:
+                return each.network
+        parts, network = parts_of(choice), make()
+        address = _address_of(network)
+        if network is not choice and address is not None:
+            for each in known:
+                if each.address == address and each.network in self._users and are_equal(each.parts, parts):
+                    return each.network
+        known[:] = [each for each in known if each.network in self._users or not are_equal(each.parts, parts)]
+        known.append(_Made(choice, parts, address, network))
+        return network
 
     def use(self, network: RaftNetworkFactory, user: object) -> None:
         """Keep ``network`` open until ``user`` calls :meth:`leave`."""
@@ -35,8 +56,16 @@ class SharedNetworks:
         users.discard(id(user))
         if not users:
             self._users.pop(network, None)
-            self._by_address = {address: used for address, used in self._by_address.items() if used is not network}
+            left = {owner: [each for each in made if each.network is not network] for owner, made in self._made.items()}
+            self._made = {owner: made for owner, made in left.items() if made}
             await network.close()
+
+
+def _address_of(network: RaftNetworkFactory) -> Node | None:
+    try:
+        return network.advertised()
+    except Exception:  # a plugin may raise anything while it does not listen
+        return None
 
 
 _of_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, SharedNetworks] = WeakKeyDictionary()
