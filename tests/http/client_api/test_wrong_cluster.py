@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 from connections import CONNECTIONS, Connected, closed_after, done, each_connection, entered, is_blocking, take
+from wire_plugin import WirePlugin
 
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.errors import ConfigError, Unreachable
@@ -32,10 +33,12 @@ class Site(AsyncExitStack):
         super().__init__()
         self.given, self.advertised, *peers = free_urls(4)
         peers = dict(zip((self.given, self.advertised), peers, strict=True))
-        self._networks = {url: network.format(url=url, peer=peer) for url, peer in peers.items()}
+        wires = {url: peer.replace("http", "wire") for url, peer in peers.items()}
+        self._networks = {url: network.format(url=url, peer=peer, wire=wires[url]) for url, peer in peers.items()}
 
     async def node(self, url, node_id="n1", name="default"):
-        opening = open_raft(node_id, storage="memory:", network=self._networks[url], config=Config(cluster=name))
+        network, config = self._networks[url], Config(cluster=name)
+        opening = open_raft(node_id, storage="memory:", network=network, config=config, plugins=[WirePlugin()])
         return await self.enter_async_context(opening)
 
     async def cluster(self, url, owner, *, name="default", client=None):
@@ -106,7 +109,7 @@ async def is_untouched(raft):
 
 
 @each_client
-@pytest.mark.parametrize("network", ["{url}", "{peer}?clients={url}"])
+@pytest.mark.parametrize("network", ["{url}", "{peer}?clients={url}", "{wire}?client={url}"])
 async def test_a_client_goes_on_through_the_given_address(kind, network, release):
     async with Site(network) as site:
         ours = await site.cluster(site.given, b"ours", client=site.advertised)
