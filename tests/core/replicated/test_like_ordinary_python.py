@@ -3,10 +3,12 @@
 import asyncio
 import copy
 import inspect
+import io
 import pickle
 import pydoc
 import subprocess
 import sys
+import threading
 import traceback
 import warnings
 from concurrent.futures.process import _ExceptionWithTraceback
@@ -38,7 +40,52 @@ class TooLate(Exception):
     days: int
 
 
+class Missing(Exception):
+    def __init__(self, item):
+        super().__init__(f"there is no {item}")
+        self.item = item
+
+
+class Busy(Exception):
+    """Has an attribute that can be neither sent nor pickled."""
+
+    def __init__(self, item, left):
+        super().__init__(f"{left} of {item}")
+        self.item, self.left, self.lock = item, left, threading.Lock()
+
+    def __reduce__(self):
+        return Busy, (self.item, self.left)
+
+
+class Internal(Exception):
+    def __reduce__(self):
+        return RuntimeError, self.args
+
+
+class Coded(Exception):
+    __slots__ = ("code",)
+
+    def __init__(self, text):
+        super().__init__(text)
+        self.code = 7
+
+
+class Versioned(Exception):
+    def __reduce__(self):
+        return Versioned, self.args, 2
+
+    def __setstate__(self, version):
+        self.version = version
+
+
+OWN_WAYS = {
+    "reduce": (lambda: Busy("bolt", 1), lambda made: not made.lock.locked() and status_of(made) == 409),
+    "other class": (lambda: Internal("no"), lambda made: type(made) is RuntimeError),
+    "slots": (lambda: Coded("no"), lambda made: made.code == 7),
+    "state": (lambda: Versioned("no"), lambda made: made.version == 2),
+}
 ERRORS = {
+    "formatted": lambda: Missing("bolt"),
     "two arguments": lambda: OutOfStock("bolt", 0),
     "dataclass": lambda: TooLate(7, 31),
     "built in": lambda: ValueError("no"),
@@ -58,7 +105,7 @@ class Shop(Replicated, name="shop/1", run_on="leader"):
 
     @command
     def fail(self, kind: str) -> None:
-        raise ERRORS[kind]()
+        raise ERRORS[kind]() if kind in ERRORS else OWN_WAYS[kind][0]()
 
     @query
     def count(self, item: str) -> int:
@@ -87,7 +134,29 @@ def test_the_exception_of_a_method_can_be_copied_twice(kind, make_copy):
         rehearse(Shop).fail(kind).result()
     assert (vars(raised.value), status_of(raised.value)) == (vars(original), 500 if kind == "bug" else 409)
     assert described(make_copy(make_copy(raised.value))) == described(raised.value)
-    assert described(make_copy(original)) == described(original), "other instances are copied as before"
+    if kind != "formatted":  # whose text Python formats once more
+        assert described(make_copy(original)) == described(original), "other instances are copied as before"
+
+
+@pytest.mark.parametrize("make_copy", COPIES)
+@pytest.mark.parametrize("kind", OWN_WAYS)
+def test_a_class_that_can_copy_its_exception_does_so(kind, make_copy):
+    make, is_right = OWN_WAYS[kind]
+    with pytest.raises(type(make())) as raised:
+        rehearse(Shop).fail(kind).result()
+    assert is_right(make_copy(raised.value))
+
+
+@pytest.mark.parametrize("kind", ["built in", "formatted", "bug"])
+def test_a_pickled_exception_loads_without_raftkit_or_with_an_older_release(kind):
+    class WithoutRaftkit(pickle.Unpickler):
+        def find_class(self, module, name):
+            assert module in ("builtins", __name__)
+            return super().find_class(module, name)
+
+    with pytest.raises(type(ERRORS[kind]())) as raised:
+        rehearse(Shop).fail(kind).result()
+    assert described(WithoutRaftkit(io.BytesIO(pickle.dumps(raised.value))).load()) == described(raised.value)
 
 
 @pytest.mark.parametrize("make_copy", COPIES)

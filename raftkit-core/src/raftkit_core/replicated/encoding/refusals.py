@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from raftkit_core.errors import CommandRejected, IndexRefusal, refusal_behind
+from raftkit_core.errors import CommandRejected, IndexRefusal, _stand_in, refusal_behind
 from raftkit_core.replicated.encoding.datatypes import SCALARS, convert, with_sorted_sets
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, Tracked
 from raftkit_core.util.escaping import escaped
@@ -106,11 +106,23 @@ def rebuilt(kind: type[Exception], refusal: CommandRejected, named: Callable[[st
 
 
 def _reduced(error: BaseException) -> Any:
-    """Tell ``pickle`` and ``copy`` how to copy an exception. They would call the constructor with the ``args`` of a
-    rebuilt one, which are only its text, and drop its refusal. Any other is copied as its class says."""
+    """Tell ``pickle`` and ``copy`` how to copy an exception: as its class says. A rebuilt one also keeps its ``args``
+    and its refusal, in a form that loads without raftkit. Only if the class cannot copy it, as when the constructor
+    needs more than the text, is it rebuilt once more."""
     if (refusal := refusal_behind(error)) is None:
         return error.__reduce_ex__(_PICKLE_PROTOCOL)
-    return _restored, (type(error), error.args, vars(error), refusal)
+    try:
+        reduced: Any = error.__reduce_ex__(_PICKLE_PROTOCOL)
+        if isinstance(reduced, str):  # the name of a global
+            return reduced
+        make, arguments, state = (*reduced, None)[:3]
+        kind = type(make(*arguments))
+    except Exception:
+        return _restored, (type(error), error.args, vars(error), refusal)
+    if kind is not type(error) or kind.__setstate__ is not BaseException.__setstate__:
+        return reduced
+    cause = _stand_in(refusal)
+    return make, arguments, {**(state or {}), "args": error.args, "__cause__": cause, "__context__": cause}
 
 
 def _restored(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any], refusal: CommandRejected) -> Any:
