@@ -38,7 +38,14 @@ async def test_each_object_has_a_repr_that_never_raises(kind):
 
 @pytest.mark.parametrize("owner", [Client, SyncClient])
 def test_a_client_shows_no_token(owner):
-    assert repr(owner(["http://127.0.0.1:1"], token="secret")) == f"<{owner.__name__} of http://127.0.0.1:1>"
+    client = owner(["http://127.0.0.1:1"], token="secret")
+    assert repr(client) == f"<{owner.__name__} of http://127.0.0.1:1 at {id(client):#x}>"
+
+
+@each_connection("leader", "SyncRaft")
+async def test_nodes_of_two_clusters_do_not_share_a_key_in_a_cache(kind):
+    async with connected(kind) as one, connected(kind) as other:
+        assert repr(one.handle).rpartition(" at ")[2] != repr(other.handle).rpartition(" at ")[2]
 
 
 def test_the_docstring_of_the_client_names_each_argument():

@@ -1,4 +1,7 @@
-"""A ``repr`` that never raises. Debuggers and error trackers also ask objects whose constructor has not ended."""
+"""A ``repr`` that never raises. Debuggers and error trackers also ask objects whose constructor has not ended.
+
+That of a client or node ends with its ``id``, as Python's own does: caches make their keys of the arguments' ``repr``.
+"""
 
 from __future__ import annotations
 
