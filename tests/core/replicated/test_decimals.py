@@ -5,9 +5,11 @@ import sys
 from dataclasses import make_dataclass
 from decimal import Decimal
 from itertools import product
+from typing import Any
 
 import pytest
-from decimal_places import CONTAINERS, Tree, nested
+from decimal_places import CONTAINERS, Tree, model, nested
+from pydantic import BaseModel
 
 from raftkit_core.replicated.encoding.annotations import with_model_unions
 from raftkit_core.replicated.encoding.datatypes import convert, decoder
@@ -33,6 +35,18 @@ def test_a_number_is_read_like_text_in_each_container_within_each_other():
             wanted = convert(json.loads(text.replace("N", f'"{number}"')), kind)
             assert repr(convert(read(kind, text.replace("N", number)), kind)) == repr(wanted), (outer, inner)
     assert checked >= 500
+
+
+class Open(BaseModel, extra="allow"):
+    filled: int
+
+
+@pytest.mark.parametrize("other", [model("Noted", value=Any, filled=int), Open])
+def test_a_number_that_may_be_meant_for_any_stays_a_float(other):
+    """A validator may fill in a missing field, so either model may get the number."""
+    kind = with_model_unions(other | model("Taxed", value=Decimal, tax=int))
+    assert repr(read(kind, '{"value": 1.10}')) == "{'value': 1.1}"
+    assert repr(read(kind, '{"value": 1.10, "tax": 1}')["value"]) == "Decimal('1.10')"
 
 
 def test_an_exponent_that_no_decimal_has_is_left_to_be_refused():
