@@ -10,7 +10,8 @@ Where a request is authorised:
    The owners of leases and sessions are replicated and never change, so the node that takes a request can check them. A
    new route or frame needs a row in ``tests/http/rights/test_every_route.py``.
 4. A direct connection or a WebSocket outlives this check, so ``frames`` and ``direct`` check the token and the role
-   again for each frame. A watch also checks its token again while it runs.
+   again for each frame. A watch checks its token again while it runs, and a long poll when its wait is over
+   (``tests/http/rights/test_every_wait.py``). A write that has been proposed gets its true outcome in any case.
 
 The core does not know roles: a call on an embedded ``Raft`` may do everything. Peers authenticate with certificates in
 ``raftkit_http/peer/accept.py``.
