@@ -7,6 +7,7 @@ import logging
 import time
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,11 +20,11 @@ from served_gateway import b64
 from shop import Release1
 
 from raftkit_cli.remote.key_ranges import Selection, count_keys
-from raftkit_core import Replicated, command
+from raftkit_core import Part, Replicated, command, procedure
 from raftkit_core.admin import tokens as tokens_module
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, ConfigError, LeaseNotFound
-from raftkit_core.recipes import WorkQueue
+from raftkit_core.recipes import Delivery, WorkQueue
 from raftkit_core.replicated.schema import Exact
 from raftkit_core.services.writes import Writes
 from raftkit_core.testing.cluster import memory_cluster
@@ -190,6 +191,56 @@ async def test_a_prefix_allows_one_queue_and_no_receipt_of_another(tmp_path: Pat
         assert not await mine.mine.ack(foreign.receipt)
         assert await mine.mine.ack(job.receipt)
         assert await theirs.theirs.ack(foreign.receipt)
+
+
+class LoggedQueue(WorkQueue[str]):
+    @procedure
+    async def take(self, **options) -> Delivery[str]:
+        return await super().take(**options)
+
+
+class Floor(Part):
+    jobs: LoggedQueue
+
+
+class Factory(Replicated):
+    jobs: WorkQueue[str]
+    others: WorkQueue[str]
+    floor: Floor
+
+
+@both_forms(Factory)
+@pytest.mark.parametrize("name", ["jobs", "floor.jobs"])
+async def test_a_token_for_take_can_wait_take_and_give_up_and_nothing_else(tmp_path: Path, kind, name: str) -> None:
+    async with (
+        guarded_node(Tokens(tmp_path, (f"{name}.take",)), state_machine=kind) as node,
+        node.client("mine") as client,
+    ):
+        worker, inside = attrgetter(name)(kind(client)), attrgetter(name)(kind(node.raft))
+        taking = asyncio.ensure_future(worker.take())
+        await inside.counts().until(lambda counts: counts.waiting == 1, timeout=30)
+        await inside.put("job")
+        job = await taking
+        assert job.item == "job"
+
+        taking = asyncio.ensure_future(worker.take())
+        await inside.counts().until(lambda counts: counts.waiting == 1, timeout=30)
+        taking.cancel()
+        await asyncio.wait([taking])
+        assert (await inside.counts()).waiting == 0
+
+        for call in (
+            lambda: worker.put("job"),
+            lambda: worker.ack(job.receipt),
+            lambda: worker._make_ready(job.id),
+            lambda: worker._wake(1),
+            worker.try_take,
+            worker.counts,
+        ):
+            with pytest.raises(AccessDenied):
+                await call()
+        with pytest.raises(AccessDenied, match=r"the method .others\.take"):
+            await kind(client).others.take()
 
 
 class Recording(Counters):
