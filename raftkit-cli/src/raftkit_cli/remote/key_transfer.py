@@ -7,6 +7,7 @@ import json
 import os
 import struct
 import tempfile
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -29,7 +30,15 @@ from raftkit_cli.remote.key_ranges import (
     warn_if_mixed,
 )
 from raftkit_core.admin.client import ClusterClient, Consistency
-from raftkit_core.errors import BadCommand, ConfigError, LevelTooLow, PreconditionFailed, RequestTooLarge
+from raftkit_core.errors import (
+    AccessDenied,
+    BadCommand,
+    ConfigError,
+    LeaseNotFound,
+    LevelTooLow,
+    PreconditionFailed,
+    RequestTooLarge,
+)
 from raftkit_core.offline.archive import rename_without_overwriting
 from raftkit_core.offline.store import Progress
 from raftkit_core.types.keys import KeyRecord, Range
@@ -46,6 +55,8 @@ UNUSED_REVISION = 1
 """No key has this revision, because it is the log index of an entry of Raft itself."""
 LEASE_ATTEMPTS = 20
 """How often an export tries to read both a key and its lease."""
+LEASE_READERS = 16
+"""The number of concurrent requests of an export for single leases."""
 
 _LENGTH = struct.Struct(">I")
 
@@ -104,6 +115,8 @@ async def _lines_of(
     for _ in range(LEASE_ATTEMPTS):
         leases = [item.lease if isinstance(item, KeyRecord) else 0 for item in items]
         ttls = await _ttls_of(client, set(leases), consistency)
+        unlisted = {lease: item.key for item, lease in zip(items, leases, strict=True) if lease not in ttls}
+        ttls |= await _hidden_ttls_of(client, unlisted, consistency)
         again: list[KeyRecord] = []
         for item, lease in zip(items, leases, strict=True):
             if lease in ttls:
@@ -129,6 +142,46 @@ async def _ttls_of(client: ClusterClient, leases: set[int], consistency: Consist
                 break
             ttls |= {each.id: each.ttl_ms for each in listed if each.id in leases}
             listed_up_to = listed[-1].id
+    return ttls
+
+
+async def _hidden_ttls_of(client: ClusterClient, keys: dict[int, str], consistency: Consistency) -> dict[int, int]:
+    """Return the times to live of leases that a restricted token cannot list, because another has created them.
+    ``keys`` has one key of each unlisted lease. Leases that have ended, or have lost that key, are left out.
+
+    Raises: AccessDenied if the node is too old to tell.
+    """
+
+    async def is_attached(lease: int) -> bool:
+        found = await read_range(client, Range(keys[lease], keys_only=True), consistency)
+        return any(record.lease == lease for record in found.records)
+
+    async def ask(lease: int) -> None:
+        with suppress(AccessDenied, LeaseNotFound):
+            status = await record_calls(client)._present_lease(keys[lease], lease, None)
+            ttls[status.id] = status.ttl_ms
+
+    ttls: dict[int, int] = {}
+    leases = deque(keys)
+    while leases and not await is_attached(leases[0]):  # an unlisted lease that a key still has is hidden
+        leases.popleft()
+    if not leases:
+        return ttls
+    first, *others = leases
+    await ask(first)
+    if first not in ttls and await is_attached(first):
+        try:
+            with suppress(LeaseNotFound):
+                ttls[first] = (await record_calls(client).lease_status(first)).ttl_ms
+        except AccessDenied as error:
+            raise AccessDenied(
+                f"the time to live of the key {keys[first][:60]!r} cannot be read: {error.message}",
+                hint="upgrade the nodes, or use the token that has written the key, or one without prefixes",
+            ) from error
+    for start in range(0, len(others), LEASE_READERS):
+        for failure in await asyncio.gather(*map(ask, others[start : start + LEASE_READERS]), return_exceptions=True):
+            if failure is not None:
+                raise failure
     return ttls
 
 
