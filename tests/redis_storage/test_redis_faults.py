@@ -21,6 +21,7 @@ from raftkit_core.types.entry import NORMAL, Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId, Vote
+from raftkit_redis.high_water_mark import HighWaterMark, Record
 from raftkit_redis.plugin import make_log_storage
 from raftkit_redis.translate import translate
 
@@ -200,6 +201,15 @@ async def test_the_high_water_mark_survives_one_torn_slot_but_not_two(store: Any
     with pytest.raises(StorageCorrupt, match="witness file"):
         async with store.opened():
             pass
+
+
+async def test_the_error_of_a_failed_high_water_mark_does_not_grow(tmp_path: Path) -> None:
+    never_opened, depths = HighWaterMark(tmp_path / "witness", sync=False), []
+    for _ in range(3):
+        with pytest.raises(StorageError) as failed:
+            await never_opened.note(Record())
+        depths.append(len(failed.traceback))
+    assert len(set(depths)) == 1
 
 
 async def test_a_high_water_mark_of_another_store_is_an_identity_error(store: Any, redis_server: Any) -> None:

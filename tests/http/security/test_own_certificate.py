@@ -110,9 +110,12 @@ def test_a_renewed_certificate_that_peers_refuse_is_not_used(issue: Issue, how: 
     tls = TlsContexts(issue(), "127.0.0.1")
     former = tls.client
     issue(**how)
-    for _ in range(2):
-        with pytest.raises(ConfigError, match=told):
+    depths = []
+    for _ in range(3):
+        with pytest.raises(ConfigError, match=told) as refused:
             tls.refresh()
+        depths.append(len(refused.traceback))
+    assert depths[1] == depths[2], "a traceback that grows keeps memory"
     assert tls.client is former
     issue()
     assert tls.refresh()

@@ -172,10 +172,10 @@ def _plugins_of(distribution: Distribution) -> list[Plugin]:
     except _UNPARSABLE as error:
         if f"[{PROJECT}]" not in (distribution.read_text("entry_points.txt") or ""):
             return []
-        problem = PluginError(f"its entry points cannot be read: {error}")
+        problem = f"its entry points cannot be read: {error}"
 
     def load() -> Any:
-        raise problem
+        raise PluginError(problem)
 
     name = distribution.name.removeprefix(f"{PROJECT}-")
     return [Plugin(name, distribution.name, distribution.version, "entry_points.txt", load)]
