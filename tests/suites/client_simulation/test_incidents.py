@@ -16,6 +16,7 @@ from raftkit_core import Config
 from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import PreconditionFailed
 from raftkit_core.testing.cluster import outcome
+from raftkit_core.types.locks import Enter
 from raftkit_http import Client
 from suites.client_simulation.overload import run
 from suites.client_simulation.overload.bottlenecks import BOTTLENECKS, Archive
@@ -154,16 +155,31 @@ def test_the_probes_of_a_client_are_not_counted(play):
     play(scene)
 
 
-@pytest.mark.parametrize("what", ["leases", "sessions"])
+async def troubles_of(cluster):
+    answers = {host.name: await host.raft.status() for host in cluster.members}
+    return verdict(ClusterStatus(answers["n1"], answers, {}))[1]
+
+
+@pytest.mark.parametrize("what", ["leases", "sessions", "writes in sessions", "lock requests"])
 def test_a_reached_limit_is_logged_and_makes_the_cluster_degraded(play, monkeypatch, what):
     monkeypatch.setattr(run, "Config", lambda: Config(max_leases=1))
 
     async def scene(cluster, client):
-        sessions = cluster.leader.raft._core.worker.system.sessions
-        sessions.limits = replace(sessions.limits, sessions=1)
-        await (client.lease_grant(6) if what == "leases" else (await client.open_session(ttl=6)).abandon())
-        answers = {host.name: await host.raft.status() for host in cluster.members}
-        assert f"n1 refuses new {what}" in verdict(ClusterStatus(answers["n1"], answers, {}))[1]
+        for host in cluster.members:
+            system = host.raft._core.worker.system
+            table, limit = {
+                "writes in sessions": (system.sessions, "total_results"),
+                "lock requests": (system.places, "places"),
+            }.get(what, (system.sessions, "sessions"))
+            table.limits = replace(table.limits, **{limit: 1})
+        assert "refuses" not in await troubles_of(cluster)
+        if what == "leases":
+            await client.lease_grant(6)
+        else:
+            session = await client.open_session(ttl=6)
+            await session.write(Enter("lock/a"))
+            await session.abandon()
+        assert f"n1 refuses new {what}" in await troubles_of(cluster)
         await asyncio.sleep(10)
 
     began, ended = play(scene)

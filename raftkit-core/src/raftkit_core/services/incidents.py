@@ -1,6 +1,6 @@
 """Gives each incident one warning and one event when it begins, and another when it ends.
 
-The incidents are a lost peer, a lasting lack of a leader, an overload, and a limit that refuses sessions or leases.
+The incidents are a lost peer, a lasting lack of a leader, an overload, and a limit that refuses all callers.
 """
 
 from __future__ import annotations
@@ -11,12 +11,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from math import inf
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
+from weakref import WeakKeyDictionary
 
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.overload import NOTICED_SECONDS, OVERLOAD_LASTS_SECONDS
 from raftkit_core.runtime.views import LogView, PeersView, QueueView, WriteLimitView
 from raftkit_core.services.host import ServiceHost
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.util.timeouts import in_step
 
@@ -62,6 +64,9 @@ class Incidents:
         self._events = events
         self._poll_seconds = INCIDENT_POLL_SECONDS * core.engine.config.timeout_factor
         self._has_max_leases = has_max_leases
+        self._servers: WeakKeyDictionary[Any, Callable[[Any], dict[str, str]]] = WeakKeyDictionary()
+        self._leader_endings: set[str] = set()
+        """Those of the limits that only a leader reports."""
         self._open: dict[str, _Incident] = {}
         self._ended_at: dict[str, float] = {}
         self._led_at = host.now()
@@ -84,15 +89,32 @@ class Incidents:
         """Record that a server has taken noticeably long to answer ``count`` pipelined calls."""
         _add(self._delayed_callers, caller, count)
 
+    def watch_limits(self, server: object, reached: Callable[[Any], dict[str, str]]) -> None:
+        """While ``server`` exists, report what ``reached(server)`` says that it refuses, and why."""
+        self._servers[server] = reached
+
     def reached_limits(self) -> dict[str, str]:
-        """On the leader, what is refused because of a limit, and a phrase that says so."""
-        found = {}
-        sessions = self._core.worker.system.sessions
-        if self._engine.is_leader and len(sessions) >= sessions.limits.sessions:
-            found["sessions"] = f"refuses new sessions, because {len(sessions)} are open"
+        """What is refused to all callers because of a limit, and a phrase that says so."""
+        found = dict(self._limits_of_cluster())
+        for server, reached in self._servers.items():
+            found |= reached(server)
+        return {what: f"refuses new {what}, because {why}" for what, why in found.items()}
+
+    def _limits_of_cluster(self) -> Iterator[tuple[str, str]]:
+        if not self._engine.is_leader:
+            return
+        machine, system = self._core.worker.machine, self._core.worker.system
+        sessions, locks = system.sessions, system.places
+        if len(sessions) >= sessions.limits.sessions:
+            yield "sessions", f"{len(sessions)} are open"
+        if sessions.total_results >= sessions.limits.total_results:
+            yield "writes in sessions", f"{sessions.total_results} results are not acknowledged"
+        if len(locks) >= locks.limits.places:
+            yield "lock requests", f"{len(locks)} hold a lock or wait for one"
         if self._has_max_leases():
-            found["leases"] = f"refuses new leases, because max_leases is {self._core.config.max_leases}"
-        return found
+            yield "leases", f"max_leases is {self._core.config.max_leases}"
+        if isinstance(machine, ClassMachine) and machine.has_max_timers():
+            yield "timers", "as many are pending as a class may have"
 
     def likely_cause(self, seconds: float) -> str:
         """Say what has most probably delayed a request during the last ``seconds``."""
@@ -218,11 +240,12 @@ class Incidents:
             yield _Finding("overload", ending, text, now, most)
 
     def _limits(self, now: float) -> Iterator[_Finding]:
-        if not self._engine.is_leader:
-            self._open = {ending: each for ending, each in self._open.items() if each.first.kind != "limit"}
-            return
+        self._leader_endings |= {_accepts(what) for what, _ in self._limits_of_cluster()}
+        if not self._engine.is_leader:  # the next leader reports them, if they last
+            for ending in self._leader_endings:
+                self._open.pop(ending, None)
         for what, text in self.reached_limits().items():
-            yield _Finding("limit", f"accepts new {what} again", text, now)
+            yield _Finding("limit", _accepts(what), text, now)
 
 
 _HAS_LEADER = "has a leader again"
@@ -235,3 +258,7 @@ def _add(callers: Counter[str], caller: str, count: int) -> None:
 
 def _reaches(peer: NodeId) -> str:
     return f"reaches {peer} again"
+
+
+def _accepts(what: str) -> str:
+    return f"accepts new {what} again"

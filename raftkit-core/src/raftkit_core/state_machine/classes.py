@@ -143,3 +143,7 @@ class ClassMachine(RaftStateMachine[Any, Any]):
     @abstractmethod
     def count_failed_timers(self) -> int:
         """See ``NodeStatus.failed_timers``."""
+
+    @abstractmethod
+    def has_max_timers(self) -> bool:
+        """Whether a command that adds a timer is refused."""

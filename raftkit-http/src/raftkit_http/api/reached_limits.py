@@ -1,0 +1,21 @@
+"""Tells the node's status and log which limits of its client API are used up by requests that last."""
+
+from __future__ import annotations
+
+from raftkit_core.node.server_access import incidents_of
+from raftkit_http.api.middleware import ClientApi
+
+
+def report_limits(api: ClientApi) -> None:
+    if (incidents := incidents_of(api.raft)) is not None:
+        incidents.watch_limits(api, _reached)
+
+
+def _reached(api: ClientApi) -> dict[str, str]:
+    limits = api.limits
+    used = {
+        "watches": (len(api.watches), limits.max_watches),
+        "connections of Python clients": (len(api.sockets), limits.max_sockets),
+        "waits for locks": (api._waiting, limits.max_waiting),
+    }
+    return {what: f"it serves {count} already" for what, (count, limit) in used.items() if count >= limit > 0}
