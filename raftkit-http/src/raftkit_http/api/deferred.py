@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 
+from raftkit_core.types.keys import KeyRecord
+from raftkit_core.types.kv import KeyValue
 from raftkit_core.util.checkpoint import checkpoint
 
 ENCODE_PIECE_BYTES = 64 * 1024
@@ -29,6 +31,11 @@ def size_of(item: Any) -> int:
     """About the memory that a key, or an object with a key or a value, takes."""
     key = item if isinstance(item, str) else getattr(item, "key", "")
     return ITEM_BYTES + len(key) + len(getattr(item, "value", None) or b"")
+
+
+def size_of_all(items: Sequence[KeyValue | KeyRecord]) -> int:
+    """The sum of :func:`size_of`, but faster."""
+    return ITEM_BYTES * len(items) + sum([len(each.key) + len(each.value) for each in items])
 
 
 class _Deferred:

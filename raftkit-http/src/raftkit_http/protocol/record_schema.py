@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -31,6 +32,7 @@ from raftkit_http.protocol.schema import (
     PutRequest,
     Request,
     Revision,
+    are_text,
     one_of_bytes,
     text_of,
 )
@@ -210,6 +212,23 @@ class RecordBody(msgspec.Struct, frozen=True, kw_only=True):
             version=record.version,
             lease=record.lease,
         )
+
+    @classmethod
+    def of_all(cls, records: Sequence[KeyRecord], keys_only: bool) -> list[RecordBody]:
+        """As :meth:`of` for each record, but faster."""
+        if keys_only or not are_text([each.value for each in records]):
+            return [cls.of(each, keys_only) for each in records]
+        return [
+            cls(
+                key=each.key,
+                value=each.value.decode(),
+                revision=each.revision,
+                create_revision=each.create_revision,
+                version=each.version,
+                lease=each.lease,
+            )
+            for each in records
+        ]
 
     def to_record(self) -> KeyRecord:
         value = self.value.encode() if isinstance(self.value, str) else self.value_b64
