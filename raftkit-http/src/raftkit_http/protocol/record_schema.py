@@ -243,13 +243,14 @@ _unpack_records = msgspec.msgpack.Decoder(tuple[KeyRecord, ...]).decode
 class RangeAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """Records as they were at ``revision``. ``count`` is the number of selected keys, before filters and limits.
     ``more`` says that a limit left records out. If the request has the header ``Raftkit-Packed-Records``, a small
-    range has its records as MessagePack in ``records_b64`` instead."""
+    range has its records as MessagePack in ``records_b64`` instead. ``fits_frame`` is for raftkit's own client."""
 
     revision: int
     count: int
     more: bool
     records: list[RecordBody]
     records_b64: bytes | UnsetType = UNSET
+    fits_frame: bool | UnsetType = UNSET
 
     def to_result(self) -> RangeResult:
         if isinstance(self.records_b64, bytes):

@@ -22,5 +22,5 @@ soon as the entry is applied or the quorum has answered.
 
 ``framed_queries`` runs the queries of a frame after one confirmation of the leadership, through
 ``services/classes/short_queries.py``, and declines those that need a thread. On the leader, a frame with one quick
-query needs no task (``services/classes/lone_queries.py``).
+query needs no task (``services/classes/lone_queries.py``). ``framed_pages`` gives such frames ranges and lists.
 """

@@ -1,0 +1,72 @@
+"""*Pages* in a ``reads`` frame: ranges of keys, and the parts of a list of keys."""
+
+from __future__ import annotations
+
+from typing import Annotated, TypeVar
+
+import msgspec
+
+from raftkit_core.errors import NetworkError
+from raftkit_core.kv.ranges import has_filters, is_in_key_order
+from raftkit_core.types.decoding import DECODE_ERRORS
+from raftkit_core.types.keys import Range, RangeResult
+from raftkit_core.types.kv import KeyValue
+from raftkit_core.types.text import as_text
+from raftkit_http.protocol.schema import MAX_LIST_KEYS, MAX_SAFE_INT, ListAnswer, QueryResult
+
+_RANGE_TAG, _LIST_TAG = map(msgspec.msgpack.encode, ("range", "list"))
+
+
+class ListPage(msgspec.Struct, frozen=True, tag="list", array_like=True):
+    """The ``list`` of ``POST /v1/read``. Result: :class:`Listed`."""
+
+    prefix: str
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_LIST_KEYS)]
+    after: str | None
+
+
+class Listed(msgspec.Struct, frozen=True):
+    """The fields of ``ListAnswer``, with values as bytes."""
+
+    items: list[KeyValue]
+    more: bool
+    revision: int
+    cluster_id: str
+
+    @classmethod
+    def of(cls, answer: ListAnswer) -> Listed:
+        return cls([item.to_key_value() for item in answer.items], answer.more, answer.revision, answer.cluster_id)
+
+
+Result = TypeVar("Result", RangeResult, Listed)
+
+
+def encode_page(page: Range | ListPage) -> bytes | None:
+    """None if ``page`` cannot be encoded; the POST then says why."""
+    try:
+        return msgspec.msgpack.encode(page, enc_hook=as_text)
+    except (TypeError, ValueError, OverflowError):
+        return None
+
+
+def decode_result(response: QueryResult, into: type[Result]) -> Result:
+    """Raises: NetworkError."""
+    try:
+        return msgspec.msgpack.decode(response.result_b64 or b"", type=into)
+    except DECODE_ERRORS as error:
+        raise NetworkError(f"the node has sent invalid records: {error}") from error
+
+
+def is_plain(query: Range) -> bool:
+    """Whether ``query`` reads only the records that it returns, and has limits that a POST takes too."""
+    is_valid = max(query.limit or 0, query.max_bytes or 0) < MAX_SAFE_INT
+    return is_valid and is_in_key_order(query) and not has_filters(query)
+
+
+def is_page(query: bytes) -> bool:
+    return query.startswith((_RANGE_TAG, _LIST_TAG), 1)
+
+
+def is_range(query: object) -> bool:
+    """Whether a query of a frame is an encoded :class:`Range`. Its first byte is the length of the array."""
+    return type(query) is bytes and query.startswith(_RANGE_TAG, 1)
