@@ -29,6 +29,7 @@ from raftkit_cli.remote.key_ranges import (
     record_calls,
     warn_if_mixed,
 )
+from raftkit_cli.remote.lease_ttls import LeaseTtls
 from raftkit_core.admin.client import ClusterClient, Consistency
 from raftkit_core.errors import (
     AccessDenied,
@@ -95,8 +96,9 @@ async def export_keys(
     keys, meter, done = Selection(prefix), Meter(out), 0
     total = await counted_at_once(client, keys, consistency)
     revisions: set[int | None] = set()
+    known = LeaseTtls(client, consistency)
     async for page in pages(client, keys, consistency, records=total is not None):
-        lines = await _lines_of(client, page.items, consistency)
+        lines = await _lines_of(client, page.items, consistency, known)
         file.writelines(map(_for_terminal, lines) if is_terminal(file) else lines)
         done += len(lines)
         revisions.add(page.revision)
@@ -107,14 +109,14 @@ async def export_keys(
 
 
 async def _lines_of(
-    client: ClusterClient, items: Sequence[KeyValue | KeyRecord], consistency: Consistency
+    client: ClusterClient, items: Sequence[KeyValue | KeyRecord], consistency: Consistency, known: LeaseTtls
 ) -> list[bytes]:
     """Encode ``items`` with their times to live. If the lease of one has ended since it was read, the key is read
     again: it has expired, or a later put has given it another lease. Raises: CliError."""
     lines = dict.fromkeys((item.key for item in items), b"")
-    for _ in range(LEASE_ATTEMPTS):
+    for attempt in range(LEASE_ATTEMPTS):
         leases = [item.lease if isinstance(item, KeyRecord) else 0 for item in items]
-        ttls = await _ttls_of(client, set(leases), consistency)
+        ttls = {0: 0} | await known.of([item for item in items if isinstance(item, KeyRecord)], is_present=attempt > 0)
         unlisted = {lease: item.key for item, lease in zip(items, leases, strict=True) if lease not in ttls}
         ttls |= await _hidden_ttls_of(client, unlisted, consistency)
         again: list[KeyRecord] = []
@@ -130,19 +132,6 @@ async def _lines_of(
         f"the key {items[0].key[:60]!r} gets new leases faster than their times to live can be read",
         hint="run the same command again, or pause the program that writes the key",
     )
-
-
-async def _ttls_of(client: ClusterClient, leases: set[int], consistency: Consistency) -> dict[int, int]:
-    """Return the time to live of each of ``leases`` that still exists, and 0 for the id 0."""
-    ttls, listed_up_to = {0: 0}, 0
-    for lease in sorted(leases):
-        if lease > listed_up_to:
-            listed = await record_calls(client).lease_list(after=lease - 1, consistency=consistency)
-            if not listed:
-                break
-            ttls |= {each.id: each.ttl_ms for each in listed if each.id in leases}
-            listed_up_to = listed[-1].id
-    return ttls
 
 
 async def _hidden_ttls_of(client: ClusterClient, keys: dict[int, str], consistency: Consistency) -> dict[int, int]:
