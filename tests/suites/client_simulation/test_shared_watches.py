@@ -15,6 +15,7 @@ import simulated_network
 from seeding import seeds
 
 from raftkit_core.admin.tokens import new_token, revoke_token
+from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.kv.watch import KvWatch
 from raftkit_core.types.keys import DeleteRange, KeyRange
 from raftkit_core.types.kv import Put
@@ -207,3 +208,58 @@ def test_a_change_is_encoded_once_after_many_of_other_keys_and_a_stop_ends_all_s
     encode = watch._change_frame
     monkeypatch.setattr(watch, "_change_frame", lambda event: encoded.append(event) or encode(event))
     play(tmp_path, scene)
+
+
+@pytest.mark.parametrize("streams", [1, 3])
+def test_idle_streams_send_their_progress_on_time_without_waking_a_task(tmp_path, monkeypatch, streams):
+    async def scene(served, _):
+        readers = [await served.open() for _ in range(streams)]
+        await asyncio.sleep(0.5)
+        change = await served.raft.kv_put("a", b"")
+        await asyncio.sleep(0.1)
+        takes.clear()
+        other = await served.raft.kv_put("other", b"")
+        for seconds, count in (9.7, 0), (0.3, 1), (9.7, 1), (0.3, 2):
+            await asyncio.sleep(seconds)
+            for reader in readers:
+                assert reader.changes() == [(change.revision, "a")]
+                assert [each["revision"] >= other.revision for each in reader.events(b"progress")[1:]] == [True] * count
+        assert not takes
+
+    takes = []
+    for owner, name in (KvWatch, "take"), (watch._SharingStream, "_take"):
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *given, _m=method, **more: takes.append(1) or _m(*given, **more))
+    play(tmp_path, scene)
+
+
+@pytest.mark.parametrize(
+    ("fault", "code"),
+    [
+        (lambda served: revoke_token(served.file, "revoked"), "ACCESS_DENIED"),
+        (lambda served: served.file.write_text(served.file.read_text().replace("=a ", "=b ")), "ACCESS_DENIED"),
+        (lambda served: setattr(served.raft._core, "isolated", "its state differs"), "DIVERGED"),
+        (lambda served: setattr(served.raft._core.contact, "check", out_of_contact), "NO_QUORUM"),
+        (lambda served: new_token(served.file, "another", "read"), None),
+    ],
+)
+def test_an_idle_stream_ends_within_a_second_if_it_must(tmp_path, fault, code):
+    async def scene(served, _):
+        reader = await served.open("revoked")
+        await asyncio.sleep(2.5)
+        fault(served)
+        served.access.refresh()
+        await asyncio.sleep(1.1)
+        assert [each["code"] for each in reader.events(b"end")] == [code] * (code is not None)
+        if code is None:
+            change = await served.raft.kv_put("a", b"")
+            await asyncio.sleep(0.1)
+            assert reader.changes() == [(change.revision, "a")]
+        served.raft._core.isolated = None
+        vars(served.raft._core.contact).pop("check", None)
+
+    play(tmp_path, scene)
+
+
+def out_of_contact():
+    raise QuorumNotEnough("it hears no leader")

@@ -3,6 +3,7 @@
 One task reads each change, encodes it once, and writes it to all streams that are up to date. Their own tasks sleep on.
 Each stream keeps a watch with its own position. Whenever a change cannot be written to a stream at once, its task is
 woken and reads that change itself. So slow readers, large changes, changed rights and errors are handled only there.
+While nothing changes, a timer makes each stream's checks and sends its progress events, so no task wakes either.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import asyncio
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
-from typing import NamedTuple
+from contextvars import copy_context
+from dataclasses import dataclass
 
 from raftkit_core.errors import RaftError
 from raftkit_core.kv.watch import KvWatch
@@ -24,16 +26,19 @@ SHARED_BYTES = 32 * 1024
 STEP_STREAMS = 128
 FAN_OUT_STEP_BYTES = 1024 * 1024
 """Other asyncio tasks run after this many streams were served, or this many bytes were written."""
-CHECK_SECONDS = 1.0
-"""The shared watch checks this often that its node can still serve."""
 
 Write = Callable[[bytes, int], bool]
 """Writes encoded events that end with a revision. Returns False, and writes nothing, if it cannot do that at once."""
+Check = Callable[[], float | None]
+"""Looks after an idle stream. Returns the seconds until the next check, or None if the stream's task is needed."""
 
 
-class _Sleeper(NamedTuple):
+@dataclass(slots=True)
+class _Sleeper:
     write: Write
-    woken: asyncio.Future[bool]
+    check: Check
+    woken: asyncio.Future[None]
+    timer: asyncio.TimerHandle
 
 
 class SharedWatch:
@@ -44,6 +49,8 @@ class SharedWatch:
         self._begin = begin
         self._encode = encode
         self._loop = asyncio.get_running_loop()
+        self._context = copy_context()
+        """For the task. The context of a stream's own task would keep that stream after it has ended."""
         self._sleepers: dict[KvWatch, _Sleeper] = {}
         self._task: asyncio.Task[None] | None = None
         self._source: KvWatch | None = None
@@ -53,48 +60,66 @@ class SharedWatch:
         self._settled: int | None = None
         """While the task serves the sleepers, the revision up to which all of them have the changes."""
 
-    async def serve(self, watch: KvWatch, write: Write, seconds: float) -> bool:
-        """For ``seconds``, pass the changes of ``watch`` to ``write``, and move it past them. Returns False as soon as
-        the caller must read ``watch`` itself. ``watch`` must not be in the middle of a revision.
+    async def serve(self, watch: KvWatch, write: Write, check: Check, seconds: float) -> None:
+        """Pass the changes of ``watch`` to ``write``, and move it past them. Returns as soon as the caller must read
+        ``watch`` itself, or ``check`` says so, which is first called after ``seconds``. ``watch`` must not be in the
+        middle of a revision.
 
         Raises: Stopped, Fatal, Diverged.
         """
-        if self.streams > 1 and (self._task is None or self._task.done()):
+        if self._task is None or self._task.done():
             self._source = self._begin()
             self._taken = self._source.position
             self._settled = None
-            self._task = asyncio.Task(self._run(self._source), loop=self._loop, name="shared watch")
+            self._task = asyncio.Task(
+                self._run(self._source), loop=self._loop, name="shared watch", context=self._context
+            )
         if self._source is None or watch.position < self._taken:
-            return False
-        sleeper = self._sleepers[watch] = _Sleeper(write, self._loop.create_future())
-        timer = self._loop.call_later(seconds, self._wake, watch, True)
+            return
+        timer = self._loop.call_later(seconds, self._check, watch)
+        sleeper = self._sleepers[watch] = _Sleeper(write, check, self._loop.create_future(), timer)
         try:
-            return await sleeper.woken
+            await sleeper.woken
         finally:
-            timer.cancel()
+            sleeper.timer.cancel()
             self._sleepers.pop(watch, None)
 
     async def close(self) -> None:
-        if self._task is not None and self._task.cancel():
-            await asyncio.wait([self._task])
+        task, self._task = self._task, None  # the traceback of its cancellation refers to this object
+        if task is not None and task.cancel():
+            await asyncio.wait([task])
 
-    def _wake(self, watch: KvWatch, is_time_up: bool = False) -> None:
-        """The watch skips the changes of other keys, which the node may no longer keep."""
-        sleeper = self._sleepers.pop(watch, None)
-        if sleeper is None or sleeper.woken.done():
+    def _check(self, watch: KvWatch) -> None:
+        if (sleeper := self._sleepers.get(watch)) is None:
             return
+        self._skip_others(watch)
+        seconds = None
+        try:
+            seconds = sleeper.check()
+        finally:
+            if seconds is None:
+                self._wake(watch)
+            else:
+                sleeper.timer = self._loop.call_later(seconds, self._check, watch)
+
+    def _wake(self, watch: KvWatch) -> None:
+        sleeper = self._sleepers.pop(watch, None)
+        if sleeper is not None and not sleeper.woken.done():
+            self._skip_others(watch)
+            sleeper.woken.set_result(None)
+
+    def _skip_others(self, watch: KvWatch) -> None:
+        """A sleeping watch skips the changes of other keys, which the node may no longer keep."""
         if self._settled is not None:
             watch.skip_to(self._settled)
         elif self._source is not None:
             watch.skip_to(self._source.position)
-        sleeper.woken.set_result(is_time_up)
 
     async def _run(self, source: KvWatch) -> None:
         try:
             with suppress(RaftError):  # each stream then meets the error itself
                 while True:
-                    if events := await source.take(timeout=CHECK_SECONDS):
-                        await self._deliver(events)
+                    await self._deliver(await source.take())
             self._settled = source.position
             self._source = None
             await self._in_steps(self._wake, STEP_STREAMS)
