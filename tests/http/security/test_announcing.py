@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import AsyncExitStack
+import socket
+import ssl
+from contextlib import AsyncExitStack, suppress
 
 import aiohttp
 import msgspec
@@ -100,6 +102,34 @@ async def test_both_sides_of_an_announcement_need_a_node_certificate_of_the_ca(a
         for security in (foreign, msgspec.structs.replace(foreign, ca=authority.ca_file)):
             with pytest.raises(Unreachable):
                 await announce(security, named, "db-5")
+
+
+@pytest.mark.real_io
+async def test_an_announcement_closes_its_connection_without_the_help_of_the_peer(authority) -> None:
+    """A command's event loop ends right after the response, and would leave the socket open."""
+    files = authority.named("db-1")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.cert, files.key)
+
+    def answer_and_wait_for_the_end(listener: socket.socket) -> None:
+        with context.wrap_socket(listener.accept()[0], server_side=True) as connection:
+            connection.recv()
+            connection.sendall(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
+            with socket.socket(fileno=connection.detach()) as plain, suppress(ConnectionResetError):
+                plain.settimeout(10)  # asyncio would wait for 30 s
+                while plain.recv(4096):
+                    pass
+
+    network = HttpNetworkFactory(HttpSettings.parse("https://127.0.0.1:0", authority.named("db-2")))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(30)
+        url = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        serving = asyncio.create_task(asyncio.to_thread(answer_and_wait_for_the_end, listener))
+        fields = {"cluster": "default", "cluster_id": None, "group": "default", "start": "0"}
+        with pytest.raises(Unreachable, match="status 404"):
+            await network.announce(url, Announcement(intent="probe", node_id="db-2", node=Node(url), **fields), 30)
+        await network.close()
+        await serving
 
 
 async def test_a_seed_gives_all_its_addresses_anew_but_a_slow_lookup_is_not_repeated() -> None:

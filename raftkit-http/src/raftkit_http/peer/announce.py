@@ -178,16 +178,22 @@ class CertifiedResponse(aiohttp.ClientResponse):
     """
 
     certificate: Mapping[str, Any] | None = None
+    _own_transport: asyncio.Transport | None = None
 
     async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
         if (transport := connection.transport) is not None:
+            self._own_transport = transport
             self.certificate = transport.get_extra_info("peercert")
         try:
             return await super().start(connection)
         except BaseException:
-            if transport is not None:
-                abort(transport)
+            self.abort()
             raise
+
+    def abort(self) -> None:
+        """Close the connection at once, even if aiohttp has released it."""
+        if self._own_transport is not None:
+            abort(self._own_transport)
 
 
 async def send_announcement(
@@ -210,10 +216,13 @@ async def send_announcement(
                 allow_redirects=False,
             ) as response,
         ):
-            body = await _read(response.content)
+            assert isinstance(response, CertifiedResponse), "the session makes such responses"
+            try:
+                body = await _read(response.content)
+            finally:  # nothing would wait for the graceful end of TLS, and a command's event loop ends before it
+                response.abort()
     except (aiohttp.ClientError, OSError, ValueError) as error:
         raise Unreachable(f"cannot reach {address.url}: {reason_of(error)}") from error
-    assert isinstance(response, CertifiedResponse), "the session makes such responses"
     certified = None if tls is None else uri_ids(response.certificate)
     if certified is not None and not certified:
         raise AccessDenied(f"the certificate at {address.url} has no URI {NODE_URI}ID")
