@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.node.settings import NodeSettings
@@ -15,11 +16,10 @@ from raftkit_core.services.damage.rejoin import QuorumAnswer, ask_for_quorum
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.autopilot import AnnounceResponse
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.membership import Node
 from raftkit_core.types.soundness import save_memory_advice
 
 ASK_AGAIN_SECONDS = 0.5
-_UNCHANGED = "nothing was changed: "
+UNCHANGED = "nothing was changed: "
 SILENT_PEER_SECONDS = 2.0
 ELECTION_SECONDS_MAX = 10.0
 
@@ -46,34 +46,18 @@ async def peers_of(settings: NodeSettings) -> AsyncIterator[Peers]:
     network = settings.plugins.network(settings.network, context)
     try:
         if getattr(type(network), "announce", RaftNetworkFactory.announce) is RaftNetworkFactory.announce:
-            message = f"{_UNCHANGED}the transport {type(network).__name__} cannot ask the other nodes"
+            message = f"{UNCHANGED}the transport {type(network).__name__} cannot ask the other nodes"
             raise CliError("CONFIG", message, hint=manual_steps(settings))
         yield Peers(settings, network)
     finally:
         await network.close()
 
 
-async def refuse_second_cluster(
-    settings: NodeSettings, warn: Callable[[str], None], members: Mapping[str, Node] | None = None
-) -> None:
-    """Raise CliError if the peers in ``settings``, or the other ``members``, have a leader. This commits nothing."""
-    named = [*(settings.initial_cluster or {}).items(), *(members or {}).items()]
-    known = [node.peer for node_id, node in named if node_id != settings.node_id]
-    if not known and not settings.join:
-        return
-    try:
-        async with peers_of(settings) as peers:
-            leader = await peers.find_leader(settings.join, known)
-    except (CliError, RaftError) as error:
-        warn(f"the peers were not asked, so check that they are stopped: {error.message.removeprefix(_UNCHANGED)}")
-        return
-    if leader is not None:
-        raise CliError(
-            "SPLIT",
-            f"{_UNCHANGED}{leader} leads a running cluster {settings.config.cluster}; a second is a split brain",
-            hint=f"to repair {settings.node_id}: raftkit node rejoin; if {leader} was just restored, start this"
-            " node empty, and add it; to replace that cluster, stop all its nodes first, or give --force",
-        )
+class Survey(NamedTuple):
+    """The peers' leader, and what the last round of questions has found."""
+
+    leader: str | None
+    answer: QuorumAnswer
 
 
 class Peers:
@@ -88,9 +72,9 @@ class Peers:
         answer = await self._ask([], [self._network.advertised().peer], None)
         return next((each for each in _responses(answer) if each.node_id == self._id), None)
 
-    async def find_leader(self, seeds: Sequence[str], known: Sequence[str]) -> str | None:
-        """Return the peers' leader, or None. Wait long enough for a leader without a quorum to step down, and for peers
-        without a leader to elect one."""
+    async def find_leader(self, seeds: Sequence[str], known: Sequence[str]) -> Survey:
+        """Wait long enough for a leader without a quorum to step down, and for peers without a leader to elect one.
+        This commits nothing."""
         now = asyncio.get_running_loop().time
         election = min(3 * self._timeout, ELECTION_SECONDS_MAX)
         began = last_led = now()
@@ -98,13 +82,13 @@ class Peers:
         leader = None
         while True:
             answer = await ask_for_quorum(self._network, seeds, known, me, SILENT_PEER_SECONDS / 3, commits=False)
-            members = [each for each in _responses(answer) if each.cluster_id and each.refusal is None]
+            members = members_in(answer)
             if members:
                 leader = next((each.leader for each in members if each.leader is not None), None)
             if leader is not None:
                 last_led = now()
             if not members or now() >= (last_led if leader is None else began) + election:
-                return leader
+                return Survey(leader, answer)
             await asyncio.sleep(ASK_AGAIN_SECONDS)
 
     async def confirm_quorum(
@@ -150,6 +134,11 @@ class Peers:
             hint += f"; {save_memory_advice(self._id)}"
         lost = "if a majority has lost its data for good: raftkit recover; if no node has any: raftkit snapshot restore"
         return CliError("NO_QUORUM", message, hint=f"{hint}; {lost}")
+
+
+def members_in(answer: QuorumAnswer) -> list[AnnounceResponse]:
+    """The responses of nodes that belong to a cluster of the asking node's name."""
+    return [each for each in _responses(answer) if each.cluster_id and each.refusal is None]
 
 
 def _responses(answer: QuorumAnswer) -> list[AnnounceResponse]:

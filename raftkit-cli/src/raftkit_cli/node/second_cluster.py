@@ -1,0 +1,87 @@
+"""Keeps a restore or a recovery from making a second cluster beside a running one, and warns if it cannot tell."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from raftkit_cli.invocation.endpoints import advertised
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.node.peers import UNCHANGED, members_in, peers_of
+from raftkit_cli.node.settings import NodeSettings
+from raftkit_core.errors import RaftError
+from raftkit_core.types.autopilot import AnnounceResponse
+from raftkit_core.types.membership import Node
+from raftkit_core.util.passwords import masked
+
+_RISK = "a second cluster is a split brain"
+
+
+async def refuse_second_cluster(
+    settings: NodeSettings,
+    warn: Callable[[str], None],
+    members: Mapping[str, Node] | None = None,
+    former: Mapping[str, Node] | None = None,
+) -> None:
+    """Raise CliError if the peers in ``settings``, or the other ``members``, have a leader. Otherwise warn, unless each
+    of them is known to be stopped or empty.
+
+    ``former`` are the members of a backup. They are never asked, because a copy must not contact its original.
+    """
+    own = settings.node_id
+    named = [*(settings.initial_cluster or {}).items(), *(members or {}).items()]
+    known = {node.peer: node_id for node_id, node in named if node_id != own}
+    unnamed = ", ".join(sorted((former or {}).keys() - {own, *known.values()}))
+    advice = "" if settings.file is not None else "; if the node has a file of settings, give it: -c FILE"
+    if not known and all(seed == advertised(settings.network) for seed in settings.join):
+        others = f"the other nodes (the backup has {unnamed})" if unnamed else "any other nodes"
+        warn(
+            f"no peers were asked, because none is named for {own}; unless this is a separate copy, check that"
+            f" {others} are stopped: {_RISK}{advice}"
+        )
+        return
+
+    def warn_of_unasked(why: str) -> None:
+        warn(f"not all peers could be asked, so check that they are stopped: {_RISK}; {why}")
+
+    try:
+        async with peers_of(settings) as peers:
+            leader, answer = await peers.find_leader(settings.join, list(known))
+    except (CliError, RaftError) as error:
+        warn_of_unasked(error.message.removeprefix(UNCHANGED) + advice)
+        return
+    if leader is not None:
+        raise CliError(
+            "SPLIT",
+            f"{UNCHANGED}{leader} leads a running cluster {settings.config.cluster}; a second is a split brain",
+            hint=f"to repair {own}: raftkit node rejoin; if {leader} was just restored, start this"
+            " node empty, and add it; to replace that cluster, stop all its nodes first, or give --force",
+        )
+    if running := ", ".join(sorted({each.node_id for each in members_in(answer)})):
+        warn(
+            f"peers of the old cluster still run, without a leader: {running}; stop them before you start {own},"
+            f" because they may regain a quorum: {_RISK}"
+        )
+    doubts = [
+        f"{known.get(address) or masked(address)}: {doubt}"
+        for address, outcome in answer.outcomes.items()
+        if (doubt := _doubt(outcome)) is not None
+    ]
+    if not answer.outcomes:
+        doubts.append(answer.doubt or "no address was found")
+    if unnamed and not settings.join:  # a seed may stand for any of them
+        doubts.append(f"{unnamed}: in the backup, but not in the settings of {own}")
+    if doubts:
+        warn_of_unasked("; ".join(doubts) + advice)
+
+
+def _doubt(outcome: AnnounceResponse | RaftError) -> str | None:
+    """Why ``outcome`` does not tell whether a member runs at its address; None if it does.
+
+    Only a refused connection shows that a peer is down. One that is silent may be cut off, and serve on its side.
+    """
+    if isinstance(outcome, AnnounceResponse):
+        return outcome.refusal
+    cause: BaseException | None = outcome
+    while cause is not None and not isinstance(cause, ConnectionRefusedError):
+        cause = cause.__cause__
+    return outcome.message if cause is None else None
