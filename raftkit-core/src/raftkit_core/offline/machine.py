@@ -10,6 +10,7 @@ import msgspec
 from raftkit_core.errors import StorageError
 from raftkit_core.offline.store import OfflineStore, Progress, ProgressListener, no_progress
 from raftkit_core.runtime.snapshots import adopt_levels
+from raftkit_core.state_machine.capture import captured
 from raftkit_core.state_machine.interface import AppliedState, RaftStateMachine
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.commands import SetFoundWrong
@@ -66,8 +67,9 @@ async def applied_by(machine: RaftStateMachine, context: AdapterContext, *, read
             system = SystemMachine()
             system.restore_records(held.records)
             adopt_levels(machine, system)
-            async for _ in machine.snapshot():
-                pass
+            async with captured(machine) as chunks:
+                async for _ in chunks:
+                    pass
         return held
     except StorageError as error:
         if context.creates and context.read_only and isinstance(error.__cause__, FileNotFoundError):
@@ -141,10 +143,11 @@ async def _publish(
     sink = await store.snapshots.sink(snapshot_id)
     try:
         done = 0
-        async for piece in encode_snapshot(header, system.encode(), machine.snapshot()):
-            await sink.write(piece)
-            done += len(piece)
-            progress(Progress("snapshot bytes", done, 0))
+        async with captured(machine) as chunks:
+            async for piece in encode_snapshot(header, system.encode(), chunks):
+                await sink.write(piece)
+                done += len(piece)
+                progress(Progress("snapshot bytes", done, 0))
         return await sink.publish(meta)
     except BaseException:
         await sink.abort()

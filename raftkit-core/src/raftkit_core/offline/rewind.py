@@ -14,6 +14,7 @@ from raftkit_core.offline.seed import inspect, pieces
 from raftkit_core.offline.store import Progress, ProgressListener, no_progress
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.state_machine.capture import captured
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
@@ -66,8 +67,9 @@ async def rewind(
         meta = SnapshotMeta(worker.applied, worker.membership, f"{backup.sha256[:16]}-{until:x}", worker.system.time_ms)
         header = SnapshotHeader.of(meta, cluster_id=identity.cluster_id, machine=machine.name)
         with NewFile(target) as file:
-            async for piece in encode_snapshot(header, worker.system.encode(), machine.snapshot()):
-                file.write(piece)
+            async with captured(machine) as state:
+                async for piece in encode_snapshot(header, worker.system.encode(), state):
+                    file.write(piece)
             file.finish()
     finally:
         await machine.close()

@@ -16,6 +16,7 @@ from contextlib import AsyncExitStack
 from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.runtime.snapshots import write_snapshot
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.state_machine.capture import captured
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, read_snapshot
@@ -101,7 +102,8 @@ async def publish_ahead(
     to that index, so that new entries follow it."""
     meta = _jump(worker.applied, worker.membership, worker.system, wall)
     header = SnapshotHeader.of(meta, cluster_id=identity.cluster_id, machine=worker.machine.name)
-    await write_snapshot(snapshots, meta, header, worker.system.encode(), worker.machine.snapshot())
+    async with captured(worker.machine) as chunks:
+        await write_snapshot(snapshots, meta, header, worker.system.encode(), chunks)
 
 
 def _jump(last: LogId | None, membership: StoredMembership, system: SystemMachine, wall: float) -> SnapshotMeta:

@@ -6,8 +6,8 @@ same log id. It is published, that is, made the node's current snapshot, whole o
 
 1. ``engine/handlers/snapshot.py:SnapshotHandler.check_policy`` decides when to build one. Durable machines build one
    only on demand.
-2. ``snapshots.py:SnapshotBuilder.begin`` writes it while further entries are applied. A failed build is repeated after
-   a pause.
+2. ``snapshots.py:SnapshotBuilder.begin`` captures the state, and writes it while further entries are applied. If the
+   capture must be awaited, batches and received snapshots wait for it. A failed build is repeated after a pause.
 3. ``engine/handlers/snapshot.py:SnapshotHandler.try_purge`` deletes the entries that it covers, in steps. If a durable
    machine defers its syncs, ``state_machine_worker.py:StateMachineWorker.sync`` runs first; no log write waits for
    that.
@@ -30,8 +30,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, nullcontext
+from functools import partial
+from typing import Any
 
 from msgspec import DecodeError
 
@@ -41,6 +43,7 @@ from raftkit_core.errors import Fatal, LevelMismatch, RPCTimeout, StorageCorrupt
 from raftkit_core.runtime.callbacks import fatal_on_error
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
+from raftkit_core.state_machine.capture import Chunks
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -61,6 +64,8 @@ log = logging.getLogger("raftkit.runtime")
 
 BUILD_RETRY_SECONDS = 1.0
 BUILD_RETRY_SECONDS_MAX = 30.0
+CAPTURE_SECONDS = 600.0
+"""A capture is cancelled after this time, so that the node applies entries again."""
 RETRY_SHARE = 1 / 10
 """At most this share of the time goes into builds that fail."""
 LOG_SPACE_BYTES = 4 * MIB
@@ -112,35 +117,67 @@ class SnapshotBuilder:
         self._pause: asyncio.TimerHandle | None = None
         self._pause_seconds = BUILD_RETRY_SECONDS
 
-    def begin(self, applied: LogId | None, membership: StoredMembership, has_space: Callable[[], bool]) -> None:
+    def begin(
+        self, applied: LogId | None, membership: StoredMembership, has_space: Callable[[], bool]
+    ) -> asyncio.Event | None:
         """Capture the state machine's state at ``applied``, then write it as a snapshot in a background task. Call this
-        only between two batches, so that the state is consistent."""
+        only between two batches, so that the state is consistent. If it returns an event, the state must stay
+        unchanged until that is set."""
         if applied is None or applied == self.published or self.task is not None or self._pause is not None:
             self._built(None)
-            return
+            return None
         self._began = self._stalls.now()
         try:
             if not has_space():
                 raise _no_space()
-            self._start(applied, membership)
+            return self._start(applied, membership)
         except Exception as error:
             self._build_failed(error)
+            return None
 
-    def _start(self, applied: LogId, membership: StoredMembership) -> None:
+    def _start(self, applied: LogId, membership: StoredMembership) -> asyncio.Event | None:
         meta = SnapshotMeta(applied, membership, self._new_snapshot_id(applied), self._system.time_ms)
         header = SnapshotHeader.of(meta, cluster_id=self._cluster_id(), machine=self._machine.name)
-        chunks = self._stalls.call(self._machine, "snapshot")
-        self._chunk_begins()
+        system = self._system.encode_parts()
+        started = self._stalls.now()
+        try:
+            taken = self._machine.snapshot()
+        finally:
+            self._stalls.ran(self._machine, "snapshot", started)
+        is_captured = asyncio.Event()
         self.written_bytes = 0
-        self.task = asyncio.Task(self._write(meta, header, self._system.encode_parts(), chunks))
+        self.task = asyncio.Task(self._write(meta, header, system, taken, is_captured))
         self.task.add_done_callback(self._build_done)
+        if not isinstance(taken, Awaitable):
+            return None
+        self.task.add_done_callback(partial(_end_capture, taken, is_captured))
+        return is_captured
 
     async def _write(
-        self, meta: SnapshotMeta, header: SnapshotHeader, system: list[bytes], chunks: AsyncIterator[bytes]
+        self,
+        meta: SnapshotMeta,
+        header: SnapshotHeader,
+        system: list[bytes],
+        taken: AsyncIterator[bytes] | Awaitable[AsyncIterator[bytes]],
+        is_captured: asyncio.Event,
     ) -> SnapshotMeta:
+        chunks = Chunks(await self._capture(taken) if isinstance(taken, Awaitable) else taken)
+        is_captured.set()
+        self._chunk_begins()
         timed = timed_chunks(chunks, self._stalls, self._machine, self._chunk_begins, self._chunks_ended)
-        async with aclosing(timed), aclosing(self._while_space_lasts(timed)) as fitting:
+        async with aclosing(chunks), aclosing(timed), aclosing(self._while_space_lasts(timed)) as fitting:
             return await write_snapshot(self._snapshots, meta, header, await joined(system), fitting)
+
+    async def _capture(self, taken: Awaitable[AsyncIterator[bytes]]) -> AsyncIterator[bytes]:
+        try:
+            async with asyncio.timeout(CAPTURE_SECONDS) as limit:
+                chunks: AsyncIterator[bytes] = await self._stalls.watched(taken, self._machine, "snapshot")
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            message = f"the state machine has not captured its state within {CAPTURE_SECONDS:.0f} s"
+            raise StorageError(message, subject="snapshot", verb="write") from None
+        return chunks
 
     async def _while_space_lasts(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Raise ``StorageFull`` before the disk is full, because a log write that failed then would stop the node."""
@@ -215,6 +252,15 @@ class SnapshotBuilder:
         if self._pause is not None:
             self._pause.cancel()
             self._pause = None
+
+
+def _end_capture(taken: Awaitable[Any], is_captured: asyncio.Event, _: object) -> None:
+    """The build has ended, perhaps before it has begun to await ``taken``."""
+    is_captured.set()
+    if isinstance(taken, Coroutine):
+        taken.close()
+    elif asyncio.isfuture(taken):
+        taken.cancel()
 
 
 def _no_space() -> StorageFull:

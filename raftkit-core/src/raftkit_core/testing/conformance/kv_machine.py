@@ -13,6 +13,7 @@ import pytest
 from raftkit_core.errors import LeaseNotFound
 from raftkit_core.kv.changes import BatchChanges, record_after
 from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.state_machine.capture import capture
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.testing.conformance.kit import same_bytes
 from raftkit_core.testing.conformance.kv_commands import RandomKv
@@ -180,7 +181,7 @@ async def compare_with_memory(machines: Sequence[RaftStateMachine], *, seed: int
         for machine in machines:
             where = f"{type(machine).__name__}, seed {seed}, from index {start}"
             machine.cluster_level = level
-            view = machine.snapshot()
+            view = await capture(machine)
             assert await _outcomes(machine, batch_of(start, commands)) == expected, where
             assert b"".join([chunk async for chunk in view]) == before, where
             if chance.random() < 0.1:

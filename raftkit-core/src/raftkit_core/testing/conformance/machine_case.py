@@ -13,6 +13,7 @@ import pytest
 
 from raftkit_core.errors import CommandRejected
 from raftkit_core.plugins import load_plugins
+from raftkit_core.state_machine.capture import capture
 from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import AppliedEntry, AppliedState, NoneRefused, RaftStateMachine
 from raftkit_core.testing.conformance.kit import ConformanceKit, changed, not_shown, settled, within
@@ -130,7 +131,7 @@ def comparable(result: Any) -> Any:
 
 
 async def chunks_of(machine: RaftStateMachine) -> list[bytes]:
-    return [chunk async for chunk in machine.snapshot()]
+    return [chunk async for chunk in await capture(machine)]
 
 
 async def snapshot_of(machine: RaftStateMachine) -> bytes:

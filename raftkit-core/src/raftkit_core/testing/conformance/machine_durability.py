@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
+from raftkit_core.state_machine.capture import capture
 from raftkit_core.state_machine.interface import AppliedState
 from raftkit_core.testing.conformance.kit import (
     JUMPED,
@@ -352,7 +353,7 @@ class MachineDurabilityCases(StateMachineCase):
             await apply(machine, batch_of(1, self.commands(10)))
             await fingerprint(machine)
             await machine.restore_all(meta_at(10), stream(await chunks_of(machine)), {})
-            unread = machine.snapshot()
+            unread = await capture(machine)
         await check_released(self.folder, before)
         del unread
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import IdentityError, NetworkError, RaftError
+from raftkit_core.state_machine.capture import capture
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.testing.conformance.kit import check_locked, check_released, resources, settled
 from raftkit_core.testing.conformance.machine_case import (
@@ -65,7 +66,7 @@ class History:
             with suppress(Exception):
                 await settled(machine.query_in_steps(object()))
         elif event == "unread snapshot":
-            self._views = [machine.snapshot()]
+            self._views = [await capture(machine)]
         else:
             await self._restore(event, machine, random.choice([at for at in range(STEPS - 3) if at != self.at]))
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import StorageCorrupt
+from raftkit_core.state_machine.capture import capture
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.testing.conformance.kit import settled
 from raftkit_core.testing.conformance.machine_case import (
@@ -123,7 +124,7 @@ class MachineReadCases(StateMachineCase):
     async def test_m8_a_snapshot_that_is_being_read_does_not_make_answers_old(self) -> None:
         queries, batch = self.queries(), batch_of(1, self.commands(20))
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
-            view = machine.snapshot()
+            view = await capture(machine)
             for each in (machine, other):
                 await apply(each, batch)
             assert await answers(machine, queries) == await answers(other, queries)
@@ -171,7 +172,7 @@ class MachineReadCases(StateMachineCase):
         large, more = self.large_commands(), self.commands(20)
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             await apply(machine, batch_of(1, large))
-            expected, view = await fingerprint(machine), machine.snapshot()
+            expected, view = await fingerprint(machine), await capture(machine)
             chunks = [await anext(view)]
             await apply(machine, batch_of(len(large) + 1, [*more, *large[::-1]]))
             chunks += [chunk async for chunk in view]
@@ -214,7 +215,7 @@ class MachineReadCases(StateMachineCase):
             nothing = await chunks_of(machine)
             await apply_all(machine, batches_of(commands, 1000))
             expected, digest = await snapshot_of(machine), await settled(machine.digest())
-            unread, begun, taken = machine.snapshot(), machine.snapshot(), await _take_digest(machine, "digest")
+            unread, begun, taken = await capture(machine), await capture(machine), await _take_digest(machine, "digest")
             first = await anext(begun)
             await apply(machine, batch_of(len(commands) + 1, commands[:-8:33]))
             await machine.restore_all(meta_at(2 * len(commands)), stream(nothing), {})
@@ -227,7 +228,7 @@ class MachineReadCases(StateMachineCase):
         queries, commands = self.queries(), self.commands(MANY_COMMANDS)
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             await apply_all(machine, batches_of(commands, 1000))
-            expected, view = await answers(machine, queries), machine.snapshot()
+            expected, view = await answers(machine, queries), await capture(machine)
             chunks = [await anext(view)]
             await apply_all(machine, batches_of(commands[::11], 50, start=MANY_COMMANDS + 1))
             await other.restore_all(meta_at(MANY_COMMANDS), stream(chunks + [chunk async for chunk in view]), {})

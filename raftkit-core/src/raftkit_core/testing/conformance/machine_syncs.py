@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from raftkit_core.errors import StorageError
+from raftkit_core.state_machine.capture import capture
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.testing.conformance.crash_states import CrashStates
 from raftkit_core.testing.conformance.dirty_pages import check_synced
@@ -31,7 +32,7 @@ def _deferred(machine: RaftStateMachine) -> _Sync:
 
 async def _beside_a_snapshot(machine: RaftStateMachine, sync: _Sync, write: Callable[[], Awaitable[object]]) -> None:
     """Write and sync while a snapshot is open. The sync may wait for its reader, which ends after a while."""
-    chunks = machine.snapshot()
+    chunks = await capture(machine)
 
     async def write_and_sync() -> None:
         await sync()  # a checkpoint still syncs while it has something to copy

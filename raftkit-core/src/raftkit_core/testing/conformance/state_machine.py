@@ -27,6 +27,7 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import BadCommand, CommandRejected, StorageCorrupt
+from raftkit_core.state_machine.capture import capture
 from raftkit_core.state_machine.interface import checked_encoder_of
 from raftkit_core.state_machine.shapes import changed_type, shape_of
 from raftkit_core.state_machine.simple import SimpleStateMachine
@@ -212,7 +213,7 @@ class StateMachineConformance(
             first, then = _halves(self.commands(200))
             await apply(machine, batch_of(1, first))
             expected = await snapshot_of(machine)
-            view = machine.snapshot()
+            view = await capture(machine)
             await apply(machine, batch_of(1 + len(first), then))
             if await snapshot_of(machine) == expected:
                 pytest.skip("the later sample commands do not change the state")
@@ -223,7 +224,7 @@ class StateMachineConformance(
             first, then = _halves(self.commands(6000))
             await apply(machine, batch_of(1, first))
             expected = await snapshot_of(machine)
-            view = machine.snapshot()
+            view = await capture(machine)
             found = [await anext(view)]
             for batch in batches_of(then, 500, start=1 + len(first)):
                 await apply(machine, batch)  # applying must not wait for the snapshot's reader
@@ -236,10 +237,10 @@ class StateMachineConformance(
             first, then = _halves(self.commands(100))
             await apply(machine, batch_of(1, first))
             expected_old = await snapshot_of(machine)
-            old = machine.snapshot()
+            old = await capture(machine)
             await apply(machine, batch_of(1 + len(first), then))
             expected_new = await snapshot_of(machine)
-            new = machine.snapshot()
+            new = await capture(machine)
             await apply(machine, batch_of(101, first))
             await self._check_same_state(b"".join([chunk async for chunk in new]), expected_new)
             await self._check_same_state(b"".join([chunk async for chunk in old]), expected_old)
@@ -255,7 +256,7 @@ class StateMachineConformance(
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             for number, batch in enumerate(batches_of(self.commands(400), 10)):
                 # The loop leaves one snapshot unread, leaves one half read, and closes one half read.
-                view = machine.snapshot()
+                view = await capture(machine)
                 if number % 3:
                     await anext(view, None)
                 close = getattr(view, "aclose", None)
@@ -343,7 +344,7 @@ class StateMachineConformance(
         async with self.opened(self.opener()) as machine:
             await apply(machine, batch_of(1, self.commands(6000)))
             expected = await snapshot_of(machine)
-            view = machine.snapshot()
+            view = await capture(machine)
             found = [await anext(view)]
             await machine.restore_all(meta_at(7000), stream(source), {})
             await apply(machine, batch_of(7001, self.commands(100)))

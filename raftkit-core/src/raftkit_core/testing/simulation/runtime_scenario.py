@@ -31,10 +31,13 @@ class RuntimeScenario(Scenario, frozen=True, kw_only=True, omit_defaults=True):
     seconds: float = 10.0
     weather: Weather = Weather()
     disks: Disks = Disks()
-    machine: Literal["kv", "durable-kv", "deferring-kv", "releases", "durable-releases", "timers"] = "kv"
+    machine: Literal["kv", "durable-kv", "deferring-kv", "checkpoint-kv", "releases", "durable-releases", "timers"] = (
+        "kv"
+    )
     """The state machine to run. ``releases`` is a key-value machine in three versions, between which the actions
     *upgrade* and *rollback* switch a node. ``timers`` is a replicated class that schedules commands.
     ``deferring-kv`` is durable, but syncs only when the node asks for it.
+    ``checkpoint-kv`` does too, and captures its snapshots slowly.
     """
     config: dict[str, Any] = msgspec.field(default_factory=dict)
     """The node settings (fields of ``Config``) that differ from the simulation's defaults."""
@@ -176,10 +179,10 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
     if kind == "soundness":  # it writes all the time, to show which nodes are wrong
         return _plan_autopilot(draw, seed, kind, seconds)
     if kind == "damage":
-        return _with_quiet_periods(_plan_damage(draw, seed, seconds), kind)
+        return _with_quiet_periods(_with_checkpoints(_plan_damage(draw, seed, seconds)), kind)
     if kind == "autopilot":
         return _with_quiet_periods(_plan_autopilot(draw, seed, kind, seconds), kind)
-    scenario = _plan(draw, seed, profile, kind, seconds)
+    scenario = _with_checkpoints(_plan(draw, seed, profile, kind, seconds))
     if kind == "lasting":
         config = scenario.config | {"pre_vote": True}
         lasting = LASTING_FAULTS[seed % len(LASTING_FAULTS)]
@@ -335,6 +338,12 @@ def _plan_damage(draw: Random, seed: int, seconds: float) -> RuntimeScenario:
         autopilot=True,
         quiet=draw.random() < 0.5,
     )
+
+
+def _with_checkpoints(scenario: RuntimeScenario) -> RuntimeScenario:
+    """Let some of the machines that defer their syncs also capture their snapshots slowly."""
+    is_slow = scenario.machine == "deferring-kv" and scenario.seed % 4 == 3
+    return msgspec.structs.replace(scenario, machine="checkpoint-kv") if is_slow else scenario
 
 
 def _shortened(action: RuntimeAction) -> RuntimeAction:
