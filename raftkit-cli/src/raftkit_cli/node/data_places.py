@@ -16,7 +16,9 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.data_folder import DataFolder
 from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage
 from raftkit_core.storage.interface import RaftLogStorage
+from raftkit_core.storage.lock import StoreLock
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
+from raftkit_core.storage.own_folders import locked_folder
 from raftkit_core.storage.segments.files import give_to_folder_owner
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
 from raftkit_core.storage.segments.markers import Marker
@@ -78,7 +80,8 @@ def find_places(parts: Parts, folder: DataFolder) -> Places:
         try:
             folder.paths_of([adapter])
         except StorageError:
-            if files := _own_files(adapter, root):
+            locked = locked_folder(adapter, root)
+            if files := _own_files(adapter, root) if locked is None else _whole(locked, adapter, root):
                 places.outside.append(Move(files, _free_folder(files)))
             if isinstance(adapter, SegmentLogStorage):
                 places.inside.append(_Files([Marker(root, root / adapter.local_folder()).path]))
@@ -108,6 +111,16 @@ def _own_files(adapter: UsesDisk, root: Path) -> list[Path]:
     own = re.compile(f"({'|'.join(names)})(\\.lock|-wal|-shm|-journal)?")
     files = [path for path in (root / given).glob("*") if own.fullmatch(path.name)]
     return sorted(files, key=lambda path: (re.fullmatch(names[0], path.name) is not None, path))
+
+
+def _whole(folder: Path, adapter: UsesDisk, root: Path) -> list[Path]:
+    """The own ``folder`` of ``adapter``. A mount point or a link must stay, so of those it is the content. What the
+    adapter lists then comes last, as in :func:`_own_files`."""
+    if not folder.is_symlink() and not os.path.ismount(folder):
+        return [path for path in (folder, StoreLock(folder).path) if path.exists()]
+    listed = [root / file for file in adapter.local_files()]
+    content = [path for path in folder.iterdir() if not re.fullmatch(r"damaged-\d+|lost\+found", path.name)]
+    return sorted(content, key=lambda path: (any(file.is_relative_to(path) for file in listed), path))
 
 
 def _free_folder(files: list[Path]) -> Path:

@@ -20,6 +20,7 @@ from raftkit_core.errors import NeedsRejoin, StorageError
 from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage, in_thread
 from raftkit_core.storage.guard import StoreGuard, malformed_error
 from raftkit_core.storage.lock import LOCK_SUFFIX, StoreLock, is_copy, is_held, is_replaced
+from raftkit_core.storage.own_folders import locked_folder
 from raftkit_core.storage.places import Place
 from raftkit_core.storage.receipts import RECEIPTS_FILE, file_of_group
 from raftkit_core.storage.segments.files import give_to_folder_owner
@@ -221,7 +222,8 @@ class DataFolder:
         paths = [root / file_of_group(RECEIPTS_FILE, self._group), root / BOOTSTRAP_MARKER]
         for adapter in adapters:
             paths += _own_paths(adapter, root)
-        return sorted({path for path in paths if os.path.lexists(path)})
+        present = set(filter(os.path.lexists, paths))
+        return sorted(path for path in present if present.isdisjoint(path.parents))
 
     async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None = None) -> Rejoin:
         """Record that the data of ``adapters`` is to be set aside. Raises: as :meth:`paths_of`, but no OSError."""
@@ -329,6 +331,10 @@ def _own_paths(adapter: UsesDisk, root: Path) -> list[Path]:
     if isinstance(adapter, SegmentLogStorage):
         own = [folder] if folder != root else [*root.glob("*.seg"), root / "manifest", root / f"manifest{LOCK_SUFFIX}"]
         return [*own, Marker(root, folder).path]
+    if (locked := locked_folder(adapter, root)) is not None:
+        if locked.is_symlink() or os.path.ismount(locked) or not locked.resolve().is_relative_to(root):
+            raise StorageError(f"{locked} is a link, outside its data folder, or on a disk of its own")
+        return [locked.resolve(), StoreLock(locked.resolve()).path]
     if folder != root and (not files or isinstance(adapter, FileSnapshotStorage)):
         return [folder]
     if isinstance(adapter, FileSnapshotStorage):

@@ -25,7 +25,10 @@ class UsesDisk:
 
     def local_files(self) -> Sequence[Path]:
         """A few files in :meth:`local_folder` that the next ``open`` needs. The node checks about once a second that
-        they exist. Must do no IO."""
+        they exist. Must do no IO.
+
+        A rejoin moves these files aside. If the adapter's ``StoreLock`` locks a folder that contains them, it moves
+        that whole folder."""
         return ()
 
     async def release_disk_space(self) -> None:
