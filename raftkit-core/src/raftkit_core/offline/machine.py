@@ -3,11 +3,14 @@ been purged and no longer contains the whole state."""
 
 from __future__ import annotations
 
+import asyncio
 import copy
+from collections.abc import Awaitable
+from itertools import count
 
 import msgspec
 
-from raftkit_core.errors import StorageError
+from raftkit_core.errors import StorageCorrupt, StorageError
 from raftkit_core.offline.store import OfflineStore, Progress, ProgressListener, no_progress
 from raftkit_core.runtime.snapshots import adopt_levels
 from raftkit_core.state_machine.capture import captured
@@ -16,9 +19,11 @@ from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
 from raftkit_core.system.commands import SetFoundWrong
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.shortage import raise_if_shortage
 
 
 class Standing(msgspec.Struct, frozen=True):
@@ -57,7 +62,13 @@ async def _system_section(store: OfflineStore) -> bytes:
         await source.close()
 
 
-async def applied_by(machine: RaftStateMachine, context: AdapterContext, *, reads_all: bool = False) -> AppliedState:
+async def applied_by(
+    machine: RaftStateMachine,
+    context: AdapterContext,
+    *,
+    reads_all: bool = False,
+    progress: ProgressListener = no_progress,
+) -> AppliedState:
     """Open a state machine that keeps its state on disk, and return its last applied log id, its membership and the
     records that raftkit stores in it. ``reads_all`` also finds damage in the rest. Raises: StorageError."""
     try:
@@ -67,9 +78,9 @@ async def applied_by(machine: RaftStateMachine, context: AdapterContext, *, read
             system = SystemMachine()
             system.restore_records(held.records)
             adopt_levels(machine, system)
-            async with captured(machine) as chunks:
-                async for _ in chunks:
-                    pass
+            await _read_snapshot(machine, progress)
+            if machine.name != KV_MACHINE:  # its digest is the hash of its snapshot
+                await _read_rows(machine, progress)
         return held
     except StorageError as error:
         if context.creates and context.read_only and isinstance(error.__cause__, FileNotFoundError):
@@ -77,6 +88,39 @@ async def applied_by(machine: RaftStateMachine, context: AdapterContext, *, read
         raise
     finally:
         await machine.close()
+
+
+async def _read_snapshot(machine: RaftStateMachine, progress: ProgressListener) -> None:
+    done = 0
+    async with captured(machine) as chunks:
+        async for chunk in chunks:
+            done += len(chunk)
+            progress(Progress("state bytes", done, 0))
+
+
+async def _read_rows(machine: RaftStateMachine, progress: ProgressListener) -> None:
+    """A snapshot may copy damaged files without noticing, but a digest reads what is in them. Raises: StorageError."""
+
+    async def count_seconds() -> None:  # a digest does not say how far it is
+        for seconds in count(1):
+            await asyncio.sleep(1)
+            progress(Progress("seconds of reading the rows", seconds, 0))
+
+    counting = asyncio.Task(count_seconds())
+    try:
+        if isinstance(digest := machine.digest_in_steps(), Awaitable):
+            await digest
+    except NotImplementedError:
+        pass
+    except Exception as error:
+        raise_if_shortage(error)
+        if isinstance(error, StorageCorrupt):
+            raise
+        message = f"its rows cannot be read, because its digest fails: {type(error).__name__}: {error}"
+        raise StorageCorrupt(message, subject="state machine", verb="read") from error
+    finally:
+        counting.cancel()
+        await asyncio.wait([counting])
 
 
 def _may_create(context: AdapterContext) -> AdapterContext:
