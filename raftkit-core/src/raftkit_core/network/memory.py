@@ -247,7 +247,7 @@ class _MemoryLink(Link):
         try:
             verdict = hub.judge(self._src, self._dst, frame)
         except RPCError as error:
-            asyncio.get_running_loop().call_soon(self._connection.fail, request_id, error)
+            asyncio.get_running_loop().call_soon(self._connection.fail, request_id, error.with_traceback(None))
             return
         if not isinstance(verdict, str):
             if hub.post_hook is not None:

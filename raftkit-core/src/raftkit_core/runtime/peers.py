@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from math import inf
 from typing import Any, get_args
@@ -144,6 +144,9 @@ class PeerMethod:
             future.cancel()
 
 
+METHODS_KEPT = 256
+"""Bounds the methods that are kept for the next call, since members come and go."""
+
 Done = Callable[[Any, BaseException | None, Any], None]
 """Called once with the argument of the call, its error or None, and its response."""
 
@@ -168,6 +171,8 @@ class PeerCalls:
         key = (getattr(network, "target", ""), name)
         method = self._methods.get(key)
         if method is None or method.network is not network:
+            if len(self._methods) >= METHODS_KEPT:
+                self._methods.clear()
             method = self._methods[key] = PeerMethod(network, name, self._stalls, self._fail)
         reply = method.start(request, timeout)
         self._pending[reply] = method
@@ -281,6 +286,12 @@ class PeerTable:
         """Close the clients of all nodes that are neither members nor in ``also``."""
         for target in [target for target in self._clients if target not in nodes and target not in also]:
             self._close(self._clients.pop(target)[1])
+            self.last_error.pop(target, None)
+
+    def retire_others(self, nodes: Mapping[NodeId, Node], also: Container[NodeId | None]) -> None:
+        """As :meth:`keep_only`, but let calls in progress end, such as a write that a former leader is answering."""
+        for target in [target for target in self._clients if target not in nodes and target not in also]:
+            self.renew(target)
             self.last_error.pop(target, None)
 
     def failed(self, target: NodeId, error: BaseException) -> None:
