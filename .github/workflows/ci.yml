@@ -24,7 +24,7 @@ jobs:
             schedule) echo "explore 60" ;;
             workflow_dispatch) .ci/release --list | sed 's/^/release /' ;;
             *) printf '%s\n' "run lint site demo default wheels" "run slow" "run newest-release" \
-                 "run hosts short simulators shortage-sample" ;;
+                 "run hosts short simulators shortage-sample leaks-sample" ;;
           esac | jq --raw-input --raw-output --null-input '"list=\([inputs])"' >> "$GITHUB_OUTPUT"
 
   linux:

@@ -1,0 +1,86 @@
+"""Counts what a process holds, and finds what grows with the number of cycles."""
+
+import asyncio
+import functools
+import gc
+import heapq
+import sys
+import threading
+import tracemalloc
+from collections import Counter
+from pathlib import Path
+
+import psutil
+
+ROUNDS = (4, 4, 10)
+"""The number of cycles before each sample."""
+LEAST_BYTES = 256
+"""A line of code may keep less for each cycle, because tables grow in steps, and numbers get longer."""
+LEAST_COUNT = 0.45
+"""Some cycles take a path only every second time."""
+OWN_FILES = {Path(__file__).name, "tracemalloc.py"}
+CACHED_FUNCTION = type(functools.cache(len))
+
+
+async def findings_of(world, cycle, attempt):
+    """Return by how much each quantity that leaks has grown in one cycle."""
+    first, samples = attempt * sum(ROUNDS), []
+    gc.disable()
+    tracemalloc.start()
+    try:
+        for count in ROUNDS:
+            for number in range(first, first + count):
+                await cycle.run(world, number)
+            first += count
+            settled = await world.settled()
+            garbage_bytes = collect_garbage()
+            samples.append(held_by_the_process(settled))
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    found = growth_in(*samples)
+    if garbage_bytes / ROUNDS[-1] > cycle.most_garbage_bytes:
+        found["bytes that only the garbage collector frees"] = garbage_bytes / ROUNDS[-1]
+    return found
+
+
+def growth_in(first, second, third):
+    found = {}
+    for name in third:
+        early, late = (second[name] - first[name]) / ROUNDS[1], (third[name] - second[name]) / ROUNDS[2]
+        if min(early, late) >= (LEAST_BYTES if "bytes" in name else LEAST_COUNT) and late > early / 2:
+            found[name] = late
+    return found
+
+
+def collect_garbage():
+    """Empty Python's own bounded stores, and return the bytes that were in cycles of references."""
+    loop = asyncio.get_running_loop()
+    loop._scheduled[:] = [timer for timer in loop._scheduled if not timer.cancelled()]
+    loop._timer_cancelled_count = 0
+    heapq.heapify(loop._scheduled)
+    for function in cached_functions():
+        function.cache_clear()
+    sys._clear_type_cache()  # it keeps the names that C code has looked up
+    before = tracemalloc.get_traced_memory()[0]
+    gc.collect()
+    return before - tracemalloc.get_traced_memory()[0]
+
+
+def cached_functions():
+    return [each for each in gc.get_objects() if type(each) is CACHED_FUNCTION]
+
+
+def held_by_the_process(held):
+    """Add to the counts ``held``, and return them."""
+    for line in tracemalloc.take_snapshot().statistics("lineno"):
+        path = Path(line.traceback[0].filename)
+        if path.name not in OWN_FILES:
+            held[f"bytes from {path.parent.name}/{path.name}:{line.traceback[0].lineno}"] += line.size
+    for kind, count in Counter(map(type, gc.get_objects())).items():
+        held[f"objects of {kind.__qualname__}"] += count * (kind is not Counter)
+    held["tasks"] = len(asyncio.all_tasks())
+    held["timers"] = len(asyncio.get_running_loop()._scheduled)
+    held["threads"] = threading.active_count()
+    held["descriptors"] = psutil.Process().num_fds()
+    return held
