@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import Overloaded
-from raftkit_http.api.byte_budget import ByteBudget
 from raftkit_http.api.groups import GroupApis
 from raftkit_http.api.middleware import ApiLimits, Call, ClientApi
+from raftkit_http.server.byte_budget import ByteBudget
 
 BODY = b"v" * 90_000
 

@@ -3,8 +3,8 @@
 A request passes through these modules in order:
 
 - ``groups`` selects the API of the request's Raft group.
-- ``middleware`` authorises the request with :mod:`raftkit_http.server.access`, applies the limits (``byte_budget``,
-  ``result_size``) and the deadline (``timeouts``), and calls the handler.
+- ``middleware`` authorises the request with :mod:`raftkit_http.server.access`, applies the limits
+  (:mod:`raftkit_http.server.byte_budget`, ``result_size``) and the deadline (``timeouts``), and calls the handler.
 - ``decode`` reads and checks the path, the query and the body for the handler.
 - ``envelope`` encodes the result or the error, ``redact`` hides details from callers that are not admins, and
   ``deferred`` and ``sending`` encode and send large responses in steps.

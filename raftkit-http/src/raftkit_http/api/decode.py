@@ -21,9 +21,9 @@ from raftkit_core.errors import BadRequest, RequestTooLarge
 from raftkit_core.state_machine.nesting import check_counts
 from raftkit_core.types.ids import is_node_id
 from raftkit_core.util.checkpoint import checkpoint
-from raftkit_http.api.disconnects import IgnoreDisconnect, release_frames
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.schema import MAX_JSON_DEPTH, MAX_LIST_KEYS, MAX_SAFE_INT
+from raftkit_http.server.disconnects import IgnoreDisconnect, release_frames
 
 T = TypeVar("T")
 

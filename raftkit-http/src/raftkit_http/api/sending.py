@@ -10,7 +10,7 @@ from aiohttp import hdrs, web
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import discard_body
 from raftkit_http.api.deferred import Encoding
-from raftkit_http.api.disconnects import IgnoreDisconnect
+from raftkit_http.server.disconnects import IgnoreDisconnect
 
 SEND_PIECE_BYTES = 256 * 1024
 """A large response is written in pieces of this size, and other asyncio tasks may run between two pieces."""
