@@ -30,7 +30,7 @@ class Cost:
 
 
 class MeteredNode:
-    def __init__(self, folder, machine, step_limit):
+    def __init__(self, folder, machine, step_limit, *flags):
         self.step_limit = step_limit
         (self.url,) = free_urls(1)
         self.data = {}
@@ -40,7 +40,7 @@ class MeteredNode:
         command += ["--initial-cluster", f"n1={self.url}", "--storage", "segments:log", "--state-machine", machine]
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
-                [sys.executable, str(HERE / "metered_main.py"), *command],
+                [sys.executable, str(HERE / "metered_main.py"), *command, *flags],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,

@@ -399,5 +399,31 @@ STREAMS = {
 }
 """Many tiny parts on one connection: how it begins, and what follows."""
 
+WITHOUT_TOKEN = {
+    "PUT /reports/a.tar": 404,
+    "PUT /v1/reports": 404,
+    "PUT /v3/reports": 501,
+    "PUT /raft/reports": 404,
+    "PUT /livez": 405,
+    "GET /livez": 200,
+    "GET /readyz": 200,
+    "GET /health": 200,
+    "GET /version": 200,
+    "GET /ui": 200,
+    "GET /openapi.json": 200,
+    "GET /v1": 200,
+    "GET /metrics": 401,
+    "PUT /v1/kv/a": 401,
+    "POST /v1/members": 401,
+    "GET /v1/watch": 401,
+    "GET /v1/ws": 401,
+    "POST /v3/kv/put": 401,
+    "POST /v3/auth/authenticate": 400,
+    "GET /raft/v1/default/data": 426,
+    "PUT /raft/v1/default/snapshot/a": 403,
+    "POST /raft/v1/default/announce": 403,
+}
+"""A request for every kind of path, and its status if it has a large body and no token."""
+
 ILLEGAL_SIZES = (8000, 2 * VALUES - 100, 1_000_000, 2_300_000)
 """Within the limits on objects, on values, on a command, and on a body."""

@@ -11,6 +11,7 @@ from yarl import URL
 
 pack = msgspec.msgpack.encode
 TIMEOUT_MS = 100_000
+UPLOAD_PIECE, UPLOAD_PIECES = bytes(256 * 1024), 40
 
 
 def session():
@@ -29,6 +30,25 @@ async def post(url, path, body):
     async with session() as http, await begin(http, url, "POST", path, body) as response:
         assert response.status == 200, await response.text()
         return (await response.json())["data"]
+
+
+async def upload(url, line, chunked):
+    """Send the whole body, and only then read the status. Returns "closed" if the node does not wait for that."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", URL(url).port)
+    size = "Transfer-Encoding: chunked" if chunked else f"Content-Length: {UPLOAD_PIECES * len(UPLOAD_PIECE)}"
+    piece = b"%x\r\n%b\r\n" % (len(UPLOAD_PIECE), UPLOAD_PIECE) if chunked else UPLOAD_PIECE
+    try:
+        with suppress(ConnectionError):
+            writer.write(f"{line} HTTP/1.1\r\nHost: localhost\r\n{size}\r\n\r\n".encode())
+            for _ in range(UPLOAD_PIECES):
+                writer.write(piece)
+                await writer.drain()
+                await asyncio.sleep(0)
+            writer.write(b"0\r\n\r\n" * chunked)
+            return int((await reader.readline()).split()[1])
+        return "closed"
+    finally:
+        writer.transport.abort()
 
 
 class WebSocketFraming:

@@ -22,6 +22,7 @@ from once_per_run import once_per_run
 from yarl import URL
 
 from raftkit_core import Config
+from raftkit_core.admin.tokens import new_token
 from raftkit_http.api.openapi import path_of
 from raftkit_http.etcd.routes import etcd_routes
 from raftkit_http.protocol.schema import MSGPACK_TYPE
@@ -36,12 +37,13 @@ from suites.limits.rows import (
     ROUTES,
     STREAMS,
     VALUES,
+    WITHOUT_TOKEN,
     Case,
     illegal_json,
     illegal_msgpack,
     writes,
 )
-from suites.limits.sending import FRAMINGS, begin, exchange, post, session
+from suites.limits.sending import FRAMINGS, UPLOAD_PIECE, begin, exchange, post, session, upload
 
 STEP_SECONDS = 0.1
 STEP_FIELDS = 500_000
@@ -49,6 +51,8 @@ STEP_FIELDS = 500_000
 STEP_SECONDS_MAX = Config().election_timeout_min_ms / 1000 / 2
 """No processor excuses more than half the election timeout. Make the request cheaper instead."""
 REQUEST_MIB = 128
+STRANGERS, STRANGERS_MIB = 40, 32
+"""So many uploads without a token may take this much together, for the buffers of their connections."""
 CLASSES = ("import:suites.limits.loaded_class:Loaded", "import:suites.limits.loaded_class:OnEveryNode")
 DECIMAL_CLASSES = ("Budget", "BudgetOnEveryNode")
 KV_MACHINES = ("kv", "sqlite-kv", "redis-kv")
@@ -126,7 +130,7 @@ def parse_fields(count):
     return time.thread_time() - began
 
 
-async def judge(node, label, send, case):
+async def judge(node, label, send, case, memory_mib=None):
     """Measure ``send(fields)``, which returns a set of outcomes. A long step gets two more tries, because a full
     garbage collection or a busy machine may have caused it."""
     for _ in range(3):
@@ -140,7 +144,7 @@ async def judge(node, label, send, case):
             outcomes = await send(fields)
         print(f"{label}: {cost.step_seconds * 1000:.0f} ms, {cost.memory_mib:.0f} MiB, {outcomes}")
         assert outcomes <= set(case.outcomes), label
-        assert cost.memory_mib < (REQUEST_MIB if case.at_once == 1 else BUDGET_MIB), label
+        assert cost.memory_mib < (memory_mib or (REQUEST_MIB if case.at_once == 1 else BUDGET_MIB)), label
         if cost.step_seconds < node.step_limit:
             return
     pytest.fail(f"{label}: a step took {cost.step_seconds * 1000:.0f} ms, of {node.step_limit * 1000:.0f} allowed")
@@ -289,6 +293,33 @@ async def test_many_tiny_parts(node_with, name):
         return set()
 
     await judge(node, name, send, Case())
+
+
+@pytest.fixture(scope="module")
+def node_with_tokens(tmp_path_factory, step_limit):
+    """The node, and the headers of a client that may write."""
+    folder = tmp_path_factory.mktemp("node")
+    token = new_token(folder / "tokens", "app", "write")
+    with MeteredNode(folder, "kv", step_limit, "--tokens", "tokens") as node:
+        yield node, {"Authorization": f"Bearer {token}"}
+
+
+@needs_linux
+@pytest.mark.process
+@pytest.mark.parametrize("chunked", [False, True], ids=["sized", "chunked"])
+@pytest.mark.parametrize(("line", "status"), WITHOUT_TOKEN.items())
+async def test_uploads_without_a_token(node_with_tokens, line, status, chunked):
+    node, headers = node_with_tokens
+
+    async def send(_):
+        uploads = asyncio.gather(*(upload(node.url, line, chunked) for _ in range(STRANGERS)))
+        async with session() as http, http.put(f"{node.url}/v1/kv/a", data=UPLOAD_PIECE, headers=headers) as written:
+            statuses = await uploads
+            assert written.status == 200
+        return set(statuses)
+
+    outcomes = (status, "closed") if " /raft/" in line else (status,)  # peers read while they send
+    await judge(node, line, send, Case(outcomes=outcomes), STRANGERS_MIB)
 
 
 @pytest.mark.slow

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from typing import Any, Literal, NoReturn, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -20,10 +19,9 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, RequestTooLarge
 from raftkit_core.state_machine.nesting import check_counts
 from raftkit_core.types.ids import is_node_id
-from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.schema import MAX_JSON_DEPTH, MAX_LIST_KEYS, MAX_SAFE_INT
-from raftkit_http.server.disconnects import IgnoreDisconnect, release_frames
+from raftkit_http.server.disconnects import release_frames
 
 T = TypeVar("T")
 
@@ -39,13 +37,7 @@ _DIGITS_TO_ZEROS = bytes.maketrans(b"123456789", b"000000000")
 
 BODY_SECONDS = 20.0
 """Deadline for the whole body, because a slow sender occupies memory."""
-
-
-DISCARD_SECONDS = 60.0
-"""Seconds for reading and discarding the rest of a refused body."""
 BODY_CHUNK_BYTES = 64 * 1024
-CHUNK_SHARE = 1 / 4
-"""Makes other asyncio tasks run after about every four discarded chunks. It is the ``share`` for ``checkpoint``."""
 
 
 class UnsupportedBody(BadRequest):
@@ -86,19 +78,6 @@ async def read_body(request: web.Request, limit_bytes: int, arriving: Callable[[
         release_frames(error)
         raise BadRequest(f"the body broke off after {size} bytes") from error
     return b"".join(chunks)
-
-
-async def discard_body(request: web.Request, limit_bytes: int) -> None:
-    """Read and discard the rest of a refused body, up to ``limit_bytes``. Many clients read the response only after
-    they have sent everything, and would lose the response if the connection were closed earlier."""
-    size = 0
-    with suppress(TimeoutError), IgnoreDisconnect():
-        async with asyncio.timeout(DISCARD_SECONDS):
-            async for chunk in request.content.iter_chunked(BODY_CHUNK_BYTES):
-                size += len(chunk)
-                if size > limit_bytes:
-                    return
-                await checkpoint(CHUNK_SHARE)
 
 
 def _too_large(limit_bytes: int) -> RequestTooLarge:

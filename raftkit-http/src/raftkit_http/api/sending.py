@@ -8,12 +8,14 @@ from contextlib import aclosing
 from aiohttp import hdrs, web
 
 from raftkit_core.util.checkpoint import checkpoint
-from raftkit_http.api.decode import discard_body
 from raftkit_http.api.deferred import Encoding
+from raftkit_http.server.bodies import respond_and_discard
 from raftkit_http.server.disconnects import IgnoreDisconnect
 
 SEND_PIECE_BYTES = 256 * 1024
 """A large response is written in pieces of this size, and other asyncio tasks may run between two pieces."""
+DISCARD_SECONDS = 60.0
+"""Seconds for discarding the rest of a body that was refused with 503, and that its client will send again."""
 
 
 class DeferredResponse(web.Response):
@@ -72,7 +74,4 @@ async def _write(response: web.StreamResponse, data: bytes) -> None:
 
 async def refuse_body(request: web.Request, response: web.Response, limit_bytes: int) -> None:
     """Send ``response`` at once, then read and discard the body of the request."""
-    with IgnoreDisconnect():
-        await response.prepare(request)
-        await response.write_eof()
-    await discard_body(request, limit_bytes)
+    await respond_and_discard(request, response, DISCARD_SECONDS, limit_bytes)

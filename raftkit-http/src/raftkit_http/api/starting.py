@@ -11,7 +11,7 @@ from aiohttp import web
 from raftkit_core.errors import AddressInUse, ConfigError, Unreachable
 from raftkit_core.types.ids import NodeId
 from raftkit_core.util.tasks import clean_up
-from raftkit_http.server.app import HttpServer
+from raftkit_http.server.app import HttpServer, decides_on_body
 
 SILENT_SECONDS = 0.5
 """Seconds after which a starting node opens the temporary server. A node that starts faster never opens it."""
@@ -59,6 +59,7 @@ class StartingServer:
         if ended.is_set():
             return
 
+        @decides_on_body
         async def handle(request: web.Request) -> web.Response:
             return _response(request, node_id)
 

@@ -54,8 +54,8 @@ def _api_routes() -> list[Route]:
         ),
         _route("POST", "/cluster/member/list", "monitor", "List the members", cluster.post_member_list),
         _route("POST", "/maintenance/status", "monitor", "The status of this node", cluster.post_status),
-        _route("POST", "/auth/authenticate", "open", "Check a token", auth.post_authenticate),
-        _route("*", "/{tail:.*}", "open", "Everything else", _refuse),
+        _route("POST", "/auth/authenticate", "open", "Check a token", auth.post_authenticate, small_body=True),
+        _route("*", "/{tail:.*}", "open", "Everything else", _refuse, small_body=True),
     ]
 
 

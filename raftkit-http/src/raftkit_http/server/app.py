@@ -7,6 +7,7 @@ import errno
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,6 +18,7 @@ from aiohttp.http_exceptions import LineTooLong
 from raftkit_core.errors import AddressInUse, ConfigError, Stopped
 from raftkit_http.protocol.schema import LONG_LINE_HEADER
 from raftkit_http.protocol.settings import Address
+from raftkit_http.server.bodies import PluginBodies, may_be_large, read_first, respond_and_discard
 from raftkit_http.server.connection import KEEPALIVE_TIMEOUT, READ_BYTES, GuardedConnection
 from raftkit_http.server.listener import Listener
 
@@ -36,8 +38,23 @@ URL_BYTES_MAX = 32 * 1024
 """Size limit of a URL. It is enough for two percent-encoded keys of 4,096 bytes, because a request to list keys has
 both ``prefix`` and ``after``."""
 
-STREAMED_PREFIX = ("/raft/", "/v1/", "/v3/", "/v3beta/")
+PEERS_PREFIX = "/raft/"
+STREAMED_PREFIX = (PEERS_PREFIX, "/v1/", "/v3/", "/v3beta/")
 """Handlers of these paths read the body themselves, with deadlines of their own."""
+_DECIDES_ON_BODY = "raftkit_decides_on_body"
+
+
+def decides_on_body(handler: Handler) -> Handler:
+    """Mark a handler that runs before the body is read, whatever its path, because it may refuse or ignore the body."""
+    setattr(handler, _DECIDES_ON_BODY, True)
+    return handler
+
+
+async def read_body_first(request: web.Request) -> web.Response | None:
+    """Read the whole body, unless the handlers of this path do so themselves. Returns the refusal, if there is one."""
+    if request.path.startswith(STREAMED_PREFIX) or not request.can_read_body:
+        return None
+    return await read_first(request, BODY_DEADLINE)
 
 
 class HttpServer:
@@ -52,6 +69,7 @@ class HttpServer:
         self.listen = listen
         self.app = web.Application(client_max_size=CLIENT_BODY_BYTES_MAX, logger=logger)
         self.listener: Listener | None = None
+        self.plugin_bodies = PluginBodies()
         self._tls = tls
         self._listeners = listeners
         self._runner: web.AppRunner | None = None
@@ -81,7 +99,7 @@ class HttpServer:
         """Add routes (``web.get("/v1/status", handler)``, …). Raises: ConfigError once the server has started."""
         if self.started or self._closed:
             raise ConfigError("routes must be added before the HTTP server starts")
-        self.app.add_routes(list(map(_tracked, routes)))
+        self.app.add_routes([_tracked(route, self.plugin_bodies) for route in routes])
 
     def on_close(self, callback: Callable[[], Awaitable[None]]) -> None:
         """Call ``callback`` at the beginning of ``close``."""
@@ -198,20 +216,21 @@ def _listen_error(listen: Address, error: OSError) -> Exception:
     )
 
 
-def _tracked(route: web.AbstractRouteDef) -> web.AbstractRouteDef:
+def _tracked(route: web.AbstractRouteDef, bodies: PluginBodies) -> web.AbstractRouteDef:
     """This is no middleware, because aiohttp caches those with their application, and would keep closed nodes."""
     if not isinstance(route, web.RouteDef):
         return route
-    return web.route(route.method, route.path, partial(_track_request, handler=route.handler), **route.kwargs)
+    handler = partial(_track_request, handler=route.handler, bodies=bodies)
+    return web.route(route.method, route.path, handler, **route.kwargs)
 
 
-async def _track_request(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _track_request(request: web.Request, handler: Handler, bodies: PluginBodies) -> web.StreamResponse:
     """Report the start and the end of each request to its :class:`GuardedConnection`, which needs them to tell whether
     the connection is idle."""
     transport = request.transport
     connection = None if transport is None or transport.is_closing() else transport.get_protocol()
-    if not request.path.startswith(STREAMED_PREFIX) and request.can_read_body:
-        handler = partial(_read_body_first, handler=handler)
+    if request.can_read_body and not request.path.startswith(PEERS_PREFIX):
+        handler = partial(_handle_with_body, handler=handler, bodies=bodies)
     if not isinstance(connection, GuardedConnection):
         return await handler(request)
     connection.request_began(request)
@@ -223,18 +242,12 @@ async def _track_request(request: web.Request, handler: Handler) -> web.StreamRe
         connection.request_ended()
 
 
-async def _read_body_first(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Read the whole body before the handler runs, with one deadline.
-
-    A compressed body is refused, because its real size is unknown.
-    """
-    if request.headers.get("Content-Encoding", "identity").lower() != "identity":
-        return web.Response(status=415, text="compressed bodies are not accepted\n")
-    try:
-        async with asyncio.timeout(BODY_DEADLINE):
-            await request.read()
-    except TimeoutError:
-        response = web.Response(status=408, text=f"the body did not arrive within {BODY_DEADLINE:g} s\n")
-        response.force_close()
-        return response
-    return await handler(request)
+async def _handle_with_body(request: web.Request, handler: Handler, bodies: PluginBodies) -> web.StreamResponse:
+    """Run ``handler``, count the body if it is read whole, and discard what is still on its way after the response."""
+    with bodies.counting(request) if may_be_large(request) else nullcontext():
+        refusal = None if hasattr(handler, _DECIDES_ON_BODY) else await read_body_first(request)
+        response = await handler(request) if refusal is None else refusal
+    is_arriving = not request.content.is_eof() and response.status != 408
+    if is_arriving and isinstance(response, web.Response) and not response.prepared:
+        await respond_and_discard(request, response, BODY_DEADLINE)
+    return response
