@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 from grouped import opening
 from held_places import fill_lines
 from office import Office
+from served_gateway import single_node
 
 from raftkit_core import AutopilotPolicy, Config, Node, Raft, Replicated, command, index, open_raft
 from raftkit_core.admin.tokens import new_token
@@ -25,6 +27,8 @@ from raftkit_core.errors import StorageFull
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Put
 from raftkit_core.types.security import Security
+from raftkit_http.protocol.settings import Address
+from raftkit_http.server.app import HttpServer
 
 
 def _load() -> Any:
@@ -415,3 +419,45 @@ async def test_the_page_looks_a_record_up_by_an_index() -> None:
         await page.until("return document.getElementById('data-value').textContent", "the record")
         found = {"count": 1, "records": [{"key": 8, "value": "bob@example.org"}]}
         assert json.loads(await page.text("#data-value")) == found
+
+
+EMBED = """
+const outcome = (url) => new Promise((resolve) => {
+  const element = Object.assign(document.createElement('object'), {data: url});
+  element.onload = element.onerror = (event) => resolve(event.type);
+  document.body.append(element);
+});
+return Promise.all(arguments[0].map(outcome));
+"""
+"""A script that embeds URLs, and says for each whether it has loaded."""
+
+
+@pytest.mark.claim("threat-T26")
+async def test_another_site_cannot_tell_which_keys_exist_but_its_links_work() -> None:
+    async def links(_: web.Request) -> web.Response:
+        text = f'<main><a href="{url}/ui">page</a> <a href="{url}/v1/kv?prefix=he">keys</a></main>'
+        return web.Response(text=text, content_type="text/html")
+
+    async def follow(text: str) -> None:
+        await page.open(f"http://localhost:{site.port}/")
+        link = await page.command("POST", "/element", {"using": "link text", "value": text})
+        await page.command("POST", f"/element/{next(iter(link.values()))}/click", {})
+
+    site = HttpServer(Address("127.0.0.1", 0))
+    site.add_routes([web.get("/", links)])
+    (url,) = free_urls(1)
+    async with AsyncExitStack() as stack:
+        page = await stack.enter_async_context(ui.browser())
+        raft = await stack.enter_async_context(single_node(url))
+        await raft.write(Put("here", b"1"))
+        await site.start()
+        stack.push_async_callback(site.close)
+        await page.open(f"http://localhost:{site.port}/")
+        assert await page.run(EMBED, ["/", "/missing"]) == ["load", "error"]
+        for host in ("127.0.0.1", "localhost", "[::ffff:127.0.0.1]"):
+            keys = [f"{url.replace('127.0.0.1', host)}/v1/kv/{key}" for key in ("here", "missing")]
+            assert await page.run(EMBED, keys) == ["error", "error"], host
+        await follow("keys")
+        await page.until("return document.body.innerText.includes('\"here\"')", "the list of keys")
+        await follow("page")
+        await page.until("return document.querySelector('.member h3')?.innerText === 'n1'", "the member")

@@ -4,7 +4,7 @@ them. :mod:`raftkit_http.api.middleware` enforces the roles.
 Where a request is authorised:
 
 1. ``raftkit_http/api/middleware.py:ClientApi.guarded`` wraps every handler. It calls
-   ``raftkit_http/server/access.py:Access.identify``, which checks ``Origin``, the token and ``Host``.
+   ``raftkit_http/server/access.py:Access.identify``, which checks a browser's site, the token and ``Host``.
 2. ``raftkit_http/server/access.py:Caller.require`` compares the token's role with the route's.
 3. For a token with prefixes, ``rights`` then checks the decoded commands and queries, and denies what it does not know.
    The owners of leases and sessions are replicated and never change, so the node that takes a request can check them. A

@@ -26,6 +26,7 @@ from raftkit_http.protocol.expiry import date_of
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.settings import is_ip
 from raftkit_http.protocol.tls import file_stamp, warn_if_readable
+from raftkit_http.server.browsers import is_for_another_site, may_be_for_any_site
 
 logger = logging.getLogger("raftkit_http.access")
 audit_log = logging.getLogger("raftkit.audit")
@@ -160,9 +161,9 @@ class Access:
         any_host: bool = False,
         secret_of: Callable[[str], str] = bearer_secret,
     ) -> Caller:
-        """Check ``Origin``, token and ``Host``, and return the caller. ``any_host`` skips ``Host``. ``secret_of``
-        extracts the token from the header ``Authorization``. Raises: AccessDenied."""
-        self._check_origin(request)
+        """Check a browser's site, the token and ``Host``, and return the caller. ``any_host`` skips ``Host``.
+        ``secret_of`` extracts the token from the header ``Authorization``. Raises: AccessDenied."""
+        self._check_site(request, role)
         caller = self._caller(request, role, now, secret_of)
         if not caller.by_token and not any_host:
             # Prevent DNS rebinding, by which an attacker's web page reaches this node under the attacker's host name.
@@ -259,7 +260,7 @@ class Access:
             f"Host {quoted(given)} is not a name of this node", hint=f"{_to_allow(host_of(given))}, or use a token"
         )
 
-    def _check_origin(self, request: web.Request) -> None:
+    def _check_site(self, request: web.Request, role: RouteRole) -> None:
         """Refuse requests that a browser sends for a page of another site.
 
         Pages of ``allowed_hosts`` are accepted: behind a proxy, the ``Host`` of their requests may lack the port, or
@@ -267,12 +268,27 @@ class Access:
 
         Raises: AccessDenied.
         """
-        origin = request.headers.get(hdrs.ORIGIN)
-        if origin is None:
+        headers = request.headers
+        host = headers.get(hdrs.HOST, "")
+        if (origin := headers.get(hdrs.ORIGIN)) is not None:
+            site = origin.partition("://")[2]
+            if site != host and host_of(site) not in self._allowed:
+                raise AccessDenied(
+                    f"requests from pages of {quoted(origin)} are refused", hint=_to_allow(host_of(site))
+                )
             return
-        site = origin.partition("://")[2]
-        if site != request.headers.get(hdrs.HOST, "") and host_of(site) not in self._allowed:
-            raise AccessDenied(f"requests from pages of {quoted(origin)} are refused", hint=_to_allow(host_of(site)))
+        shows_data = role not in ("open", "monitor")
+        if is_for_another_site(request, shows_data=shows_data):
+            message = "requests from pages of other sites are refused"
+            hint = "enter the URL in the address bar, or add that page's host to [security] allowed_hosts"
+        elif shows_data and not self.has_tokens and may_be_for_any_site(request, host_of(host)):
+            message = f"a browser does not say which site asks for {quoted(host)}, so it gets no data there"
+            hint = "use localhost or 127.0.0.1 in the URL"
+        else:
+            return
+        page = headers.get(hdrs.REFERER, "").partition("://")[2].partition("/")[0]
+        if host_of(page) not in self._allowed:
+            raise AccessDenied(message, hint=hint)
 
 
 def _require_unexpired(token: Token) -> None:
