@@ -7,8 +7,9 @@ import sqlite3
 from contextlib import closing, suppress
 
 import pytest
-from adapter_matrix import every_adapter
+from adapter_matrix import every_adapter, on
 from in_folders import damage_events, flip, value_of
+from live_folders import copy_folder
 from on_ports import command, on_ports
 from waiting import eventually
 
@@ -61,6 +62,11 @@ class InFiles:
             elif path.suffix == ".db":
                 with closing(sqlite3.connect(copy)) as source, closing(sqlite3.connect(path)) as target:
                     source.backup(target)
+
+    def older_database(self):
+        """As ``cp`` does it, and the ``-wal`` file is overlooked."""
+        (path,) = (path for path in self.saved if path.suffix == ".db")
+        path.write_bytes(self.saved[path])
 
     def changed_value(self):
         for path in filter(os.path.exists, self.paths):
@@ -142,6 +148,18 @@ async def verdict_after_a_start(cluster):
 async def test_a_loss_gives_no_wrong_answer_and_is_healed(raftkit, tmp_path, adapters, harm, state):
     if reason := NOT_NOTICED.get((adapters.machine(), harm)):
         pytest.skip(f"not applicable to the scaffold: {reason}")
+    await suffer(raftkit, tmp_path, adapters, harm, state)
+
+
+@on("sqlite", "sqlite+sqlite-kv", without_scaffolds="they lack this check, as damage.md says")
+@pytest.mark.parametrize("state", ["running", "killed"])
+@pytest.mark.thorough(unless="running-sqlite$|killed-.*kv")
+async def test_an_older_database_under_a_newer_wal_is_noticed_and_healed(raftkit, tmp_path, adapters, state):
+    assert await suffer(raftkit, tmp_path, adapters, "older_database", state) != "healthy"
+
+
+async def suffer(raftkit, tmp_path, adapters, harm, state):
+    """Harm n1 and heal it. Returns the verdict in between."""
     is_state = adapters.machine() != "kv"
     urls = {"state_machine": adapters.machine()} if is_state else {"storage": adapters.storage()}
     async with on_ports(tmp_path, urls=lambda node_id: urls if node_id == "n1" else {}) as cluster:
@@ -154,6 +172,10 @@ async def test_a_loss_gives_no_wrong_answer_and_is_healed(raftkit, tmp_path, ada
         store.save()
         raft = await cluster.start("n1")
         await cluster.write(20)
+        if harm == "older_database":  # the -wal file has all that the copy lacks, until a checkpoint
+            await cluster.stop("n1")
+            raft = await cluster.start("n1")
+            await cluster.write(1)
         assert await verdict(cluster) == "healthy"
         assert not damage_events(raft)
 
@@ -171,8 +193,15 @@ async def test_a_loss_gives_no_wrong_answer_and_is_healed(raftkit, tmp_path, ada
                 found = await verdict_after_a_start(cluster)
                 assert found == "healthy" or (adapters.machine(), harm) in NOTICED_LATE
         else:
+            left = copy_folder(cluster.folder("n1"), tmp_path / "killed") if state == "killed" else None
             await cluster.stop("n1")
+            if left:
+                copy_folder(left, cluster.folder("n1"))
             getattr(store, harm)()
+            if left:
+                assert "older state" in str(
+                    await command(raftkit, "storage", "verify", "-c", cluster.file("n1"), code=10)
+                )
             found = await verdict_after_a_start(cluster)
 
         if found != "healthy":
@@ -183,3 +212,4 @@ async def test_a_loss_gives_no_wrong_answer_and_is_healed(raftkit, tmp_path, ada
         await cluster.write(1)
         await eventually(lambda: is_whole(cluster))
         await lock.release()
+        return found

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -248,6 +248,28 @@ class View(KvTable, AsyncIterator[bytes]):
         if self._connection is None:
             raise StorageError("the view is closed", subject="state machine", verb="read")
         return self._connection
+
+
+class ConfirmedView(View):
+    """A view whose stream ends normally only if ``confirm``, which runs after the last chunk, raises nothing."""
+
+    def __init__(
+        self,
+        readers: Readers,
+        generation: int,
+        check: Callable[[sqlite3.Connection], object],
+        confirm: Callable[[], Awaitable[None]],
+    ) -> None:
+        super().__init__(readers, generation, check)
+        self._confirm = confirm
+
+    async def __anext__(self) -> bytes:
+        try:
+            return await super().__anext__()
+        except StopAsyncIteration:
+            pass
+        await self._confirm()
+        raise StopAsyncIteration
 
 
 # These generators are not methods of `View`. As methods they would form a reference cycle with the view, which would

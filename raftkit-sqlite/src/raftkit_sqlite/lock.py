@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import TypeAlias
 from zlib import crc32
 
 import msgspec
@@ -10,6 +11,22 @@ import msgspec
 from raftkit_core.storage.lock import StoreLock
 from raftkit_core.types.ids import NodeId
 from raftkit_sqlite.wal import SyncedFrames, WalLength
+
+Progress: TypeAlias = tuple[int, ...]
+"""How far a store has come, in numbers that no write of a node lowers."""
+
+
+class Floor(msgspec.Struct, frozen=True, array_like=True):
+    """The progress that the database has without its write-ahead log; see ``older_copy.py``. Once it ``is_broken``,
+    a database that shows at least this progress is a mix of old and new pages."""
+
+    progress: Progress
+    is_broken: bool
+    crc: int
+
+    @classmethod
+    def of(cls, progress: Progress, is_broken: bool) -> Floor:
+        return cls(progress, is_broken, crc32(msgspec.json.encode((progress, is_broken))))
 
 
 class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -19,7 +36,7 @@ class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
     was synced before the next began, so that damage can be distinguished from an interrupted write. ``length``: the
     file was at least this long. ``frames``: so many frames were synced. ``crc`` covers those two, so that a damaged
     note refuses no store; releases up to 0.1.18 write none. ``whole_from``: a state machine's database alone may be
-    half written, unless it has applied at least this index.
+    half written, unless it has applied at least this index. Releases up to 0.1.21 drop ``floor``.
     """
 
     wal: bool = False
@@ -28,6 +45,7 @@ class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
     frames: SyncedFrames = SyncedFrames()
     crc: int | None = None
     whole_from: int = -1
+    floor: Floor | None = None
 
     def checksum(self) -> int:
         return crc32(msgspec.json.encode((self.length, self.frames)))
@@ -51,7 +69,9 @@ class FileLock(StoreLock):
         with suppress(msgspec.ValidationError):
             self._wal = msgspec.convert(self.notes, WalNotes)
         if self._wal.crc is not None and self._wal.crc != self._wal.checksum():
-            self._wal = WalNotes(self._wal.wal, self._wal.synced)
+            self._wal = WalNotes(self._wal.wal, self._wal.synced, floor=self.floor)
+        if (floor := self.floor) is not None and floor != Floor.of(floor.progress, floor.is_broken):
+            self._wal = msgspec.structs.replace(self._wal, floor=None)
 
     @property
     def expects_wal(self) -> bool:
@@ -77,9 +97,23 @@ class FileLock(StoreLock):
         refused.
         """
         if (self._wal.wal, self._wal.synced) != (expected, synced):
-            self._record(
-                msgspec.structs.replace(self._wal, wal=True, synced=synced) if expected else WalNotes(), sync=True
-            )
+            notes = msgspec.structs.replace(self._wal, wal=True, synced=synced)
+            self._record(notes if expected else WalNotes(floor=self.floor), sync=True)
+
+    @property
+    def floor(self) -> Floor | None:
+        return self._wal.floor
+
+    def expect_floor(self, progress: Progress) -> None:
+        """Not synced: the lower floor that a power loss may leave raises no false alarm."""
+        self._record(msgspec.structs.replace(self._wal, floor=Floor.of(progress, False)), sync=False)
+
+    def note_broken_floor(self, progress: Progress) -> None:
+        self._record(msgspec.structs.replace(self._wal, floor=Floor.of(progress, True)), sync=True)
+
+    def forget_floor(self, *, sync: bool = True) -> None:
+        if self.floor is not None:
+            self._record(msgspec.structs.replace(self._wal, floor=None), sync=sync)
 
     @property
     def whole_from(self) -> int:

@@ -22,6 +22,7 @@ from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_sqlite import schema
 from raftkit_sqlite.database import connect_to_inspect
 from raftkit_sqlite.file_session import CHECKPOINT_BYTES, FileSession
+from raftkit_sqlite.lock import Progress
 from raftkit_sqlite.options import SqliteOptions
 from raftkit_sqlite.records import Damaged, EntryRow, entry_of, rows_of
 from raftkit_sqlite.translate import corrupt, translate
@@ -40,6 +41,8 @@ class Session(FileSession):
     transaction is durable."""
 
     form = schema.LOG
+    subject = "log"
+    may_go_back = False
 
     def __init__(self, path: Path, options: SqliteOptions, context: AdapterContext) -> None:
         super().__init__(path, context)
@@ -70,10 +73,14 @@ class Session(FileSession):
         self._check_ends(connection, state)
         self.state = state
 
-    def _progress(self, connection: sqlite3.Connection) -> tuple[int, ...]:
+    def progress(self, connection: sqlite3.Connection) -> Progress:
         vote = self._meta(connection, schema.VOTE_ROW, schema.vote_decoder, subject="vote", start=self._crc_start)
         bounds = self._meta(connection, schema.BOUNDS_ROW, schema.bounds_decoder, subject="log", start=self._crc_start)
         return 0 if vote is None else vote.term, index_of(bounds.committed)
+
+    def written_progress(self) -> Progress:
+        vote = self.state.vote
+        return 0 if vote is None else vote.term, index_of(self.state.committed)
 
     def _check_wal(self) -> None:
         """A node needs its identity to rejoin after damage."""
@@ -127,6 +134,7 @@ class Session(FileSession):
     def check(self, connection: sqlite3.Connection) -> Iterator[bool]:
         """Yields after each step; other calls may run between the steps. Raises: StorageError."""
         with self._guard.translating("read"):
+            self.look(connection)
             yield from self._check_disk(connection)
             self._meta(connection, schema.STORE_ROW, schema.store_decoder, subject="identity", start=0)
             self._meta(connection, schema.VOTE_ROW, schema.vote_decoder, subject="vote", start=self._crc_start)
@@ -150,6 +158,7 @@ class Session(FileSession):
             held = f"entries {first} to {last} are there" if first <= last else "the log is empty"
             why = "is purged" if start < first else "does not exist"
             raise StorageError(f"{self._path}: entry {start} {why}: {held}", subject="log", verb="read")
+        self.look_if_due(connection)
         entries: list[Entry] = []
         size = 0
         expected = start
@@ -201,6 +210,7 @@ class Session(FileSession):
         state = self._state_after(connection, batch)
         self._transaction(connection, lambda: self._write_parts(connection, batch, state), subject=_subject(batch))
         self.state = state
+        self.older_copy.lower_floor()
         self._written_bytes += payload_bytes(batch.entries) + len(batch.entries) * _ROW_OVERHEAD_BYTES + 4096
         if batch.purge_upto is not None:
             # A purge changes many pages. Checkpoint now: a short delay per purge step is better than a long one after

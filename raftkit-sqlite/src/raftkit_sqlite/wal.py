@@ -88,6 +88,12 @@ def committed_end(descriptor: int, known: SyncedFrames) -> tuple[SyncedFrames, W
         step = min(4 * step, 256)
 
 
+def new_salts(descriptor: int, known: bytes | None) -> bytes | None:
+    """The salts of the write-ahead log, if its header is intact and they differ from ``known``. Raises: OSError."""
+    header = read_at(descriptor, _WAL_HEADER_BYTES, 0)
+    return header[16:24] if header[16:24] != known and _is_header(header) else None
+
+
 def checked_frames(path: Path) -> Generator[bytes, None, None]:
     """Yield the intact frames, as the disk has them. Raises: OSError."""
     with path.open("rb") as file:
