@@ -151,3 +151,10 @@ def test_a_bad_import_url_raises_a_typed_error(
     (site.folder / "needy_module.py").write_text("import no_such_driver\n")
     with pytest.raises(error, match=message):
         plugins.log_storage(f"import:{path}", context)
+
+
+def test_the_hint_for_a_module_that_raises_leads_to_its_traceback(plugins: Any, site: Any, context: Any) -> None:
+    (site.folder / "broken_module.py").write_text("raise ValueError('at import')\n")
+    with pytest.raises(BrokenPlugin) as raised:
+        plugins.log_storage("import:broken_module:Mine", context)
+    assert "import broken_module" in (raised.value.hint or "")

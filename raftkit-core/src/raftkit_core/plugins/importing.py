@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftkit_core.errors import BadAdapterUrl, BrokenPlugin, RaftError
 from raftkit_core.plugins.url import AdapterUrl, did_you_mean
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.util.shell_words import shell_word
 from raftkit_core.util.upgrade_hints import ENVIRONMENT
 
 if TYPE_CHECKING:
@@ -84,7 +85,10 @@ def _import(module_name: str, url: AdapterUrl) -> Any:
             f"{url}: {module_name} needs the module {missing!r}", hint=f"install it in {ENVIRONMENT}"
         ) from error
     except (Exception, SystemExit) as error:
-        raise BrokenPlugin(f"{url}: importing {module_name} failed: {type(error).__name__}: {error}") from error
+        raise BrokenPlugin(
+            f"{url}: importing {module_name} failed: {type(error).__name__}: {error}",
+            hint=f"correct the module; python -c {shell_word(f'import {module_name}')} shows the traceback",
+        ) from error
 
 
 def _attribute_of(module: Any, attribute: str, url: AdapterUrl) -> Any:
