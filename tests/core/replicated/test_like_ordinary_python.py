@@ -4,6 +4,7 @@ import asyncio
 import copy
 import inspect
 import io
+import json
 import pickle
 import pydoc
 import subprocess
@@ -112,6 +113,25 @@ class Shop(Replicated, name="shop/1", run_on="leader"):
         return self.stock.get(item, 0)
 
 
+BUGS = {
+    "key": lambda: {}["bolt"],
+    "library": lambda: json.loads("{"),  # the caller cannot rebuild its class
+    "byte": lambda: b"a\xff".decode(),
+    "characters": lambda: "aäö".encode("ascii"),
+    "syntax": lambda: compile("(", "rule", "eval"),
+}
+
+
+class Buggy(Replicated, name="buggy/1", run_on="leader"):
+    @command
+    def write(self, bug: str) -> None:
+        BUGS[bug]()
+
+    @query
+    def read(self, bug: str) -> None:
+        BUGS[bug]()
+
+
 def through_pickle(error):
     return pickle.loads(pickle.dumps(error))  # noqa: S301
 
@@ -136,6 +156,22 @@ def test_the_exception_of_a_method_can_be_copied_twice(kind, make_copy):
     assert described(make_copy(make_copy(raised.value))) == described(raised.value)
     if kind != "formatted":  # whose text Python formats once more
         assert described(make_copy(original)) == described(original), "other instances are copied as before"
+
+
+@pytest.mark.parametrize("make_copy", COPIES)
+@pytest.mark.parametrize(
+    ("bug", "kind", "text"),
+    [
+        ("byte", UnicodeDecodeError, "'utf-8' codec can't decode bytes in position 1-1: invalid start byte"),
+        ("characters", UnicodeEncodeError, "'ascii' codec can't encode characters in position 1-2: ordinal not in"),
+        ("syntax", SyntaxError, "'(' was never closed (rule, line 1)"),
+    ],
+)
+def test_an_exception_that_makes_its_text_from_fields_has_one(bug, kind, text, make_copy):
+    with pytest.raises(kind) as raised:
+        rehearse(Buggy).write(bug).result()
+    assert str(raised.value).startswith(text)
+    assert described(make_copy(raised.value)) == described(raised.value)
 
 
 @pytest.mark.parametrize("make_copy", COPIES)
@@ -241,6 +277,18 @@ class Shop(Replicated, run_on="leader"):
 
 def files_of(error):
     return [Path(each.filename).name for each in traceback.extract_tb(error.__traceback__)]
+
+
+@pytest.mark.parametrize(("bug", "kind"), [("key", KeyError), ("library", errors.CommandRejected)])
+@pytest.mark.parametrize("method", ["write", "read"])
+@pytest.mark.raftkit_node(machine=Buggy)
+def test_the_traceback_shows_a_command_or_query_that_has_run_in_this_process(raftkit_node, method, bug, kind):
+    for buggy in rehearse(Buggy), Buggy(raftkit_node):
+        with pytest.raises(kind) as raised:
+            getattr(buggy, method)(bug).result()
+        assert method in [each.name for each in traceback.extract_tb(raised.value.__traceback__)]
+        assert "machine.py" not in files_of(raised.value)
+        assert "whose log has the traceback" not in "".join(traceback.format_exception(raised.value))
 
 
 def test_a_bug_of_raftkit_keeps_all_its_frames(monkeypatch):

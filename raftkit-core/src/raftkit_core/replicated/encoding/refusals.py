@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copyreg
 import dis
+import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,6 +34,7 @@ _PICKLE_PROTOCOL = 4
 _MISTAKES = (AttributeError, NameError, AssertionError, NotImplementedError, RecursionError, MemoryError)
 """These are not refusals even if the application raises them itself."""
 _STANDARD_LIBRARY = (str(Path(dis.__file__).parent), "<frozen ")
+_CODEC_TEXT = re.compile(r"'(.+?)' codec can't .+? in position (\d{1,18})(?:-(\d{1,18}))?: (.*)")
 
 
 def refusal_of(error: BaseException) -> CommandRejected:
@@ -95,13 +97,30 @@ def rebuilt(kind: type[Exception], refusal: CommandRejected, named: Callable[[st
         with suppress(Exception):  # the attribute then stays plain data
             attributes[name] = convert(attributes[name], _STANDARD.get(class_name) or named(class_name))
     try:
-        error = kind.__new__(kind)  # pydantic's ValidationError needs arguments
-        error.args = (refusal.message.removeprefix(f"{refusal.raised}: "),)
+        error: Exception = _made(kind, (refusal.message.removeprefix(f"{refusal.raised}: "),))
         vars(error).update(attributes)
         str(error)  # its __str__ may need an attribute that could not be sent
     except Exception:
         return None
     copyreg.dispatch_table.setdefault(kind, _reduced)
+    return error
+
+
+def _made(kind: Any, args: tuple[Any, ...]) -> Any:
+    """Make an exception without its constructor, which may need more than the text. Some built-in classes take their
+    text from fields and not from ``args``, so those are filled in; the data that a codec has failed on is not known."""
+    error = kind.__new__(kind)  # pydantic's ValidationError needs arguments
+    text = args[0] if len(args) == 1 and isinstance(args[0], str) else ""
+    if isinstance(error, SyntaxError):
+        SyntaxError.__init__(error, text)
+    elif isinstance(error, UnicodeDecodeError | UnicodeEncodeError) and (found := _CODEC_TEXT.match(text)):
+        encoding, first, last, reason = found.groups()
+        start, end = int(first), int(last or first) + 1
+        if isinstance(error, UnicodeDecodeError):
+            UnicodeDecodeError.__init__(error, encoding, b"", start, end, reason)
+        else:
+            UnicodeEncodeError.__init__(error, encoding, "", start, end, reason)
+    error.args = args
     return error
 
 
@@ -127,8 +146,7 @@ def _reduced(error: BaseException) -> Any:
 
 def _restored(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any], refusal: CommandRejected) -> Any:
     """Pickles name this function."""
-    error = kind.__new__(kind)
-    error.args = args
+    error = _made(kind, args)
     vars(error).update(attributes)
     error.__cause__ = error.__context__ = refusal  # a process pool replaces the cause with a traceback
     copyreg.dispatch_table.setdefault(kind, _reduced)
