@@ -59,11 +59,12 @@ async def test_a_first_start_names_an_address_at_which_another_node_answers(mist
 
 
 @pytest.mark.parametrize("count", [1, 3])
-async def test_only_a_lone_node_bootstraps_with_an_invalid_address_of_its_own(count):
+async def test_the_first_node_bootstraps_with_an_invalid_address_of_its_own(count, caplog):
+    """It calls the others, and they may accept an address that its own settings refuse."""
     members = dict(list(RIGHT.items())[:count]) | {"n1": Node("wire://n1")}
     async with node("n2", None), node("n3", None), node("n1", members) as raft:
-        await asyncio.sleep(30)
-        assert raft.is_pristine == (count > 1)
+        await raft.kv_put("a", b"1", timeout=30)
+        assert "[bootstrap] initial_cluster.n1: " in caplog.text
 
 
 async def test_an_emptied_node_rejoins_with_an_invalid_list(caplog):
