@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from raftkit_core import open_raft
+from raftkit_core import Config, Node, open_raft
 from raftkit_core.errors import AddressInUse
 from raftkit_core.network.memory import MemoryHub, MemoryNetworkFactory
 
@@ -39,7 +39,7 @@ each_factory = pytest.mark.parametrize(
 
 
 async def open_group(stack, group, network):
-    raft = await open_raft("n1", group=group, storage="memory:", network=network)
+    raft = await open_raft("n1", group=group, storage="memory:", network=network, config=Config(cluster=group))
     stack.push_async_callback(raft.shutdown)
 
 
@@ -63,10 +63,29 @@ async def test_a_group_never_gets_the_transport_of_a_factory_that_was_freed(fact
         assert (groups_at("one"), groups_at("two")) == (["a", "c", "e"], ["b", "d", "f"])
 
 
-async def test_equal_factories_that_give_different_addresses_share_nothing():
+class Topic(MemoryNetworkFactory):
+    """As on a message broker, an address is only the node's id."""
+
+    def advertised(self):
+        return Node(self.node_id)
+
+
+def transport_of_group(context):
+    return transport(context.group, context)
+
+
+@pytest.mark.parametrize(
+    "new_factory",
+    [
+        pytest.param(lambda: lambda context: transport_of_group(context), id="different addresses"),
+        pytest.param(lambda: lambda context: Topic(context.group, context.node_id), id="by group"),
+        pytest.param(lambda: lambda context: Topic(context.cluster, context.node_id), id="by cluster"),
+    ],
+)
+async def test_equal_factories_that_give_different_transports_share_nothing(new_factory):
     async with AsyncExitStack() as stack:
         for group in SITES:
-            await open_group(stack, group, lambda context: transport(context.group, context))
+            await open_group(stack, group, new_factory())
         assert (groups_at("one"), groups_at("two")) == (["one"], ["two"])
 
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.membership import Node
 from raftkit_core.util.equal_functions import are_equal, parts_of
 
@@ -28,15 +29,15 @@ class SharedNetworks:
         self._users: dict[RaftNetworkFactory, set[int]] = {}
         self._made: dict[Hashable, list[_Made]] = {}
 
-    def at(self, owner: Hashable, choice: object, make: Callable[[], RaftNetworkFactory]) -> RaftNetworkFactory:
-        """Return the transport that a running node of ``owner`` has got from the same URL or object ``choice``, or from
+    def at(self, context: AdapterContext, choice: object, make: Callable[[], RaftNetworkFactory]) -> RaftNetworkFactory:
+        """Return the transport that a running node with this id has got from the same URL or object ``choice``, or from
         an equal factory with the same address. Otherwise return the one that ``make`` creates from ``choice``."""
-        known = self._made.setdefault(owner, [])
+        known = self._made.setdefault((context.node_id, context.security), [])
         for each in known:
             is_same = each.choice is choice or (isinstance(choice, str) and each.choice == choice)
             if is_same and each.network in self._users:
                 return each.network
-        parts, network = parts_of(choice), make()
+        parts, network = parts_of(choice, {"group": context.group, "cluster": context.cluster}), make()
         address = _address_of(network)
         if network is not choice and address is not None:
             for each in known:

@@ -3,6 +3,7 @@ always differ."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from types import CellType, FunctionType
@@ -11,14 +12,20 @@ DEPTH_MAX = 3
 """A function may refer to itself."""
 
 
-def parts_of(value: object, depth: int = DEPTH_MAX) -> object:
-    """Return a function's code with the present values of its variables. Any other value is returned as it is."""
+def parts_of(value: object, attributes: Mapping[str, object], depth: int = DEPTH_MAX) -> object:
+    """Return a function's code with the present values of its variables, and of those ``attributes`` of its argument
+    that it names. Any other value is returned as it is."""
     if depth and isinstance(value, partial):
-        return partial, *(parts_of(each, depth - 1) for each in (value.func, *value.args)), value.keywords
+        return partial, *(parts_of(each, attributes, depth - 1) for each in (value.func, *value.args)), value.keywords
     if depth and isinstance(value, FunctionType):
         variables = [*(value.__defaults__ or ()), *map(_content_of, value.__closure__ or ())]
-        named = [value.__globals__.get(name) for name in value.__code__.co_names]
-        return value.__code__, value.__kwdefaults__, named, [parts_of(each, depth - 1) for each in variables]
+        named = [(value.__globals__.get(name), attributes.get(name)) for name in value.__code__.co_names]
+        return (
+            value.__code__,
+            value.__kwdefaults__,
+            named,
+            [parts_of(each, attributes, depth - 1) for each in variables],
+        )
     return value
 
 
