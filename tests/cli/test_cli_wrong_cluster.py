@@ -89,7 +89,7 @@ def test_a_context_fails_over_and_follows_a_recovery_under_the_same_name(raftkit
     assert [owner(raftkit).stdout.strip() for _ in range(2)] == ["recovered"] * 2
 
 
-def test_status_asks_a_member_without_tls_through_another_node(raftkit, start, monkeypatch):
+def test_commands_work_although_a_member_has_no_tls(raftkit, start, monkeypatch):
     given, learnt = free_urls(2)
     pair(start, given, learnt)
     checked = Endpoints.checked
@@ -101,6 +101,7 @@ def test_status_asks_a_member_without_tls_through_another_node(raftkit, start, m
 
     monkeypatch.setattr(Endpoints, "checked", as_behind_a_proxy)
     assert raftkit.json("status", endpoint=given)["data"]["state"] == "healthy"
+    raftkit.json("member", "add", "n2", learnt, endpoint=given)  # it is safe to repeat
 
 
 def test_a_refusal_says_where_the_token_came_from(raftkit, serving, tmp_path, monkeypatch):
