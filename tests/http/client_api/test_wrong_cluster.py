@@ -1,6 +1,7 @@
 """The wrong cluster is at the right address: one that a client has learnt. ``released/`` has real older nodes."""
 
 import asyncio
+import socket
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -168,6 +169,18 @@ async def test_an_address_is_proven_before_it_is_needed(release):
         await asyncio.gather(follower.shutdown(), leader.shutdown())
         await site.cluster(site.given, b"recovered")
         assert (await client.kv_get("owner")).value == b"recovered"
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_a_client_closes_at_once_although_a_learnt_address_is_silent(scheme, monkeypatch):
+    monkeypatch.setattr("raftkit_http.client.base.LAST_PROOF_SECONDS", 600)
+    monkeypatch.setattr("raftkit_http.client.proofs.PROOF_SECONDS", 600)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.setblocking(False)
+        async with asyncio.timeout(30), Client(free_urls(1)) as client:
+            client.remember([f"{scheme}://127.0.0.1:{silent.getsockname()[1]}"])
+            accepted, _ = await asyncio.get_running_loop().sock_accept(silent)
+        accepted.close()
 
 
 async def test_a_new_cluster_at_the_given_address_displaces_the_former_one():
