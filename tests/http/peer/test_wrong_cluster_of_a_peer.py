@@ -117,11 +117,21 @@ class ByHand(RaftNetworkFactory):
         return self._node
 
 
+class Renaming(ByHand):
+    """Calls its peers through HTTP, under a scheme of its own."""
+
+    def __init__(self, url, context):
+        super().__init__(url, context, url.replace("http", "mesh"))
+        self.connect = lambda name, node, own: self._http.connect(name, Node(node.peer.replace("mesh", "http")), own)
+
+
 NETWORKS = {
     "http": lambda own, url: f"{own.replace('wire', 'http')}?clients={url}",
     "plugin": lambda own, url: lambda context: Wire(f"{own}?client={url}", context),
     "plugin by hand": lambda own, url: lambda context: ByHand(url, context, own),
     "wrapper": lambda own, url: lambda context: ByHand(url, context),
+    "wrapper with a scheme": lambda own, url: lambda context: Renaming(url, context),
+    "wrapper with a proxy": lambda own, url: lambda context: ByHand(url, context, own.replace("wire", "http")),
 }
 
 
@@ -134,7 +144,7 @@ async def test_a_port_that_is_only_for_clients_takes_no_peers(kind):
         aiohttp.ClientSession() as http,
     ):
         await stranger.kv_put("owner", b"a stranger")
-        if kind == "wrapper":  # its peers do use HTTP
+        if kind.startswith("wrapper"):  # its peers do use HTTP
             await stranger.add_learner("n2", Node(url))
             assert (await node.kv_get("owner")).value == b"a stranger"
             return

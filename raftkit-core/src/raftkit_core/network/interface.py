@@ -139,7 +139,8 @@ class RaftNetwork(ABC):
       ends within ``timeout`` with the response, the receiver's error or an ``RPCError``.
     - **T9** A transport that leaves the client API to a second transport creates that with the node's context, and
       passes on ``answer_probes``, ``attach``, ``serve``, ``reload``, ``stop_serving`` and ``close``, and their errors.
-      It advertises that transport's address as ``client``, and raftkit-http then takes no peers there.
+      It advertises that transport's address as ``client``, and raftkit-http then takes no peers there, unless
+      ``connect`` is passed on to it too.
     """
 
     pipelined: bool = True

@@ -78,7 +78,7 @@ class PeerEndpoint:
     peer must present a TLS certificate that contains its node id. ``takes_peers`` says whether a group's peers may use
     this address."""
 
-    def __init__(self, *, certified: bool = False, takes_peers: Callable[[str], bool] = lambda group: True) -> None:
+    def __init__(self, *, certified: bool = False, takes_peers: Callable[[str], Awaitable[bool]] | None = None) -> None:
         self._takes_peers = takes_peers
         self.certified = certified
         self.services: dict[str, RaftService] = {}
@@ -100,7 +100,7 @@ class PeerEndpoint:
 
     def _for_peers(self, handler: _Handler) -> _Handler:
         async def handle(request: web.Request) -> web.StreamResponse:
-            if not self._takes_peers(request.match_info["group"]):
+            if self._takes_peers is not None and not await self._takes_peers(request.match_info["group"]):
                 return web.Response(status=404, text="this address is only for clients\n")
             return await handler(request)
 
