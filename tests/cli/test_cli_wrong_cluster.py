@@ -95,13 +95,14 @@ def test_commands_work_although_a_member_has_no_tls(raftkit, start, monkeypatch)
     checked = Endpoints.checked
 
     def as_behind_a_proxy(self, address):
-        if address == learnt:
+        if address == learnt and learnt not in self._configured:
             raise ConfigError("it has no TLS", reason="no_tls")
         return checked(self, address)
 
     monkeypatch.setattr(Endpoints, "checked", as_behind_a_proxy)
     assert raftkit.json("status", endpoint=given)["data"]["state"] == "healthy"
     raftkit.json("member", "add", "n2", learnt, endpoint=given)  # it is safe to repeat
+    assert raftkit.json("member", "rejoin", "n2", "--dry-run", endpoint=given)["data"]["steps"] == []
 
 
 def test_a_refusal_says_where_the_token_came_from(raftkit, serving, tmp_path, monkeypatch):
