@@ -3,8 +3,10 @@
 import asyncio
 
 from class_cycles import Office
+from waiting import eventually
 from worlds import FOUNDERS, LARGE, WAIT_SECONDS, cycle, failing
 
+from raftkit_core.errors import RaftError
 from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.kv import Put
 
@@ -13,15 +15,25 @@ INSTALL_GARBAGE_BYTES = STATE_VALUES * len(LARGE) / 2
 """An install that leaves the former state behind exceeds this."""
 
 
+async def lead_with(world, name):
+    """A leader refuses a transfer until it has heard from its followers."""
+
+    async def has_transferred():
+        await world.connection.admin.transfer_leader(name)
+        return (await world.leader()).id == name
+
+    await eventually(has_transferred, ignoring=RaftError)
+
+
 @cycle()
 async def transfers(world, number):
-    await (await world.leader()).transfer_leader((await world.follower()).id)
+    await lead_with(world, (await world.follower()).id)
     await world.connection.kv_put("key", b"", ttl=0.1)
 
 
 @cycle(machine=Office)
 async def class_transfers(world, number):
-    await (await world.leader()).transfer_leader((await world.follower()).id)
+    await lead_with(world, (await world.follower()).id)
     await Office(world.connection).note(number, b"")
 
 
@@ -93,9 +105,9 @@ async def new_members(world, number):
     await admin.add_learner(name, world.address(name))
     if number % 2:
         await admin.change_membership([*FOUNDERS, name])
-        await admin.transfer_leader(name)
+        await lead_with(world, name)
         await world.nodes["n3"].kv_put("key", b"")
-        await admin.transfer_leader("n1")
+        await lead_with(world, "n1")
         await admin.change_membership(FOUNDERS, retain=True)
     await world.connection.survey()
     await admin.remove_nodes([name])
@@ -118,12 +130,12 @@ async def joining_members(world, number):
 
 @cycle()
 async def restarts(world, number):
-    await world.connection.admin.transfer_leader("n1")
+    await lead_with(world, "n1")
     await world.stop("n3")
     await world.connection.kv_put("key", b"")
-    await asyncio.sleep(world.pause_seconds / 8)
+    await asyncio.sleep(type(world).pause_seconds / 8)
     await world.start("n3")
-    await asyncio.sleep(world.pause_seconds / 8)
+    await asyncio.sleep(type(world).pause_seconds / 8)
 
 
 @cycle()
@@ -132,7 +144,7 @@ async def absent_member(world, number):
         await world.start("absent")
         await world.connection.admin.add_learner("absent", world.address("absent"))
         await world.stop("absent")
-    await asyncio.sleep(world.pause_seconds / 4)
+    await asyncio.sleep(type(world).pause_seconds / 4)
 
 
 @cycle("memory")
