@@ -68,6 +68,18 @@ async def served(folder):
     async def stream(request):
         return web.Response(text=str(sum([len(chunk) async for chunk in request.content.iter_any()])))
 
+    async def keep(request):
+        kept.append(request)
+        return web.Response()
+
+    @web.middleware
+    async def read_afterwards(request, handler):
+        response = await handler(request)
+        if request.path == "/keep":
+            response.text = str(len(await request.read()))
+        return response
+
+    kept = []
     token = new_token(folder / "tokens", "app", "write")
     async with single_node() as raft, AsyncExitStack() as stack:
         server = HttpServer(Address("127.0.0.1", 0))
@@ -75,10 +87,11 @@ async def served(folder):
         attach_groups(server, etcd_routes()).add(DEFAULT_GROUP, api)
         guarded = api.guarded(Route("PUT", "/guarded", "write", "", lambda call: measure(call.request)))
         server.add_routes([web.put("/plugin", measure), web.put("/v1/plugin", measure), web.put("/guarded", guarded)])
-        server.add_routes([web.put("/v1/stream", stream)])
+        server.add_routes([web.put("/v1/stream", stream), web.put("/v1/guarded", guarded), web.put("/keep", keep)])
+        server.app.middlewares.append(read_afterwards)
         await server.start()
         stack.push_async_callback(server.close)
-        yield SimpleNamespace(api=api, uploads=Uploads(server, stack, token))
+        yield SimpleNamespace(api=api, kept=kept, uploads=Uploads(server, stack, token))
 
 
 async def send_slowly_before_reading(reader, writer):
@@ -204,11 +217,42 @@ async def test_uploads_to_a_plugins_open_route_leave_memory_for_writes(tmp_path)
         assert (await node.uploads.send("PUT /v1/kv/a", LARGE))[0] == 200
 
 
-async def test_an_idle_connection_does_not_keep_its_last_body(tmp_path):
+async def test_a_plugin_can_read_the_body_after_its_handler_has_returned(tmp_path):
+    async with served(tmp_path) as node:
+        assert await node.uploads.send("PUT /keep", LARGE) == (200, b"%d" % LARGE)
+        await asyncio.sleep(1)
+        assert await node.kept[0].read() == bytes(LARGE)
+
+
+@pytest.mark.parametrize("size", [LARGE, 30 * LARGE])
+async def test_a_body_that_the_api_has_counted_is_not_counted_again(tmp_path, size):
+    async with served(tmp_path) as node:
+        assert await node.uploads.send("PUT /v1/guarded", size) == (200, b"%d %d" % (size, size))
+        assert node.api.received.used_bytes == 0
+
+
+async def test_a_slow_chunked_upload_does_not_hold_up_another(tmp_path):
+    async with served(tmp_path) as node:
+        _, writer = await node.uploads.begin("PUT /plugin", None)
+        writer.write(b"%x\r\n%b\r\n" % (LARGE, bytes(LARGE)))
+        await asyncio.sleep(1)
+        assert await node.uploads.send("PUT /plugin", LARGE, chunked=True) == (200, b"%d %d" % (LARGE, 2 * LARGE))
+
+
+async def test_chunked_uploads_that_outgrow_their_budget_take_turns(tmp_path, monkeypatch):
+    monkeypatch.setattr(bodies, "GROWING_BODIES_BYTES", 4 * LARGE)
+    async with served(tmp_path) as node:
+        sent = await asyncio.gather(*(node.uploads.send("PUT /plugin", 10 * LARGE, chunked=True) for _ in range(5)))
+        assert [(status, int(text.split()[0])) for status, text in sent] == [(200, 10 * LARGE)] * 5
+        assert node.api.received.used_bytes == 0
+
+
+@pytest.mark.parametrize("path", [*PLUGINS_PATHS, "/v1/guarded"])
+async def test_an_idle_connection_does_not_keep_its_last_body(tmp_path, path):
     async with served(tmp_path) as node:
         tracemalloc.start()
         try:
-            assert (await node.uploads.send("PUT /plugin", 10 * LARGE))[0] == 200
+            assert (await node.uploads.send(f"PUT {path}", 10 * LARGE))[0] == 200
             kept = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, bodies.__file__)])
         finally:
             tracemalloc.stop()

@@ -244,7 +244,7 @@ async def _track_request(request: web.Request, handler: Handler, bodies: PluginB
 
 async def _handle_with_body(request: web.Request, handler: Handler, bodies: PluginBodies) -> web.StreamResponse:
     """Run ``handler``, count the body if it is read whole, and discard what is still on its way after the response."""
-    with bodies.counting(request) if may_be_large(request) else nullcontext():
+    with bodies.counting(request) if may_be_large(request) else nullcontext(request) as request:
         refusal = None if hasattr(handler, _DECIDES_ON_BODY) else await read_body_first(request)
         response = await handler(request) if refusal is None else refusal
     is_arriving = not request.content.is_eof() and response.status != 408
