@@ -229,7 +229,13 @@ async def test_a_token_for_take_can_wait_take_and_give_up_and_nothing_else(tmp_p
         await asyncio.wait([taking])
         assert (await inside.counts()).waiting == 0
 
+        await inside.put("another's job")
+        foreign = await inside.try_take()
+        guessable = foreign.receipt.partition("-")[2]
         for call in (
+            lambda: worker._claim(guessable, 30, False),
+            lambda: worker._withdraw(guessable),
+            lambda: worker._withdraw("a" * 1000),
             lambda: worker.put("job"),
             lambda: worker.ack(job.receipt),
             lambda: worker._make_ready(job.id),
