@@ -63,11 +63,27 @@ def test_every_change_keeps_the_owner_the_group_and_the_readers(raftkit, folder_
 
 
 @as_root
-def test_a_file_that_only_root_could_read_goes_to_the_owner_of_its_folder(raftkit):
-    make_tokens("home/tokens")
+@pytest.mark.parametrize(("mode", "group"), [(0o600, SERVICE), (0o640, 0)])
+def test_a_file_that_only_root_could_read_goes_to_the_owner_of_its_folder(raftkit, mode, group):
+    make_tokens("home/tokens", mode=mode)
     os.chown("home", SERVICE, SERVICE)
     assert raftkit("token", "revoke", "app", "--tokens", "home/tokens").stderr == ""
-    assert access("home/tokens") == (SERVICE, SERVICE, 0o600)
+    assert access("home/tokens") == (SERVICE, group, mode)
+
+
+@pytest.mark.parametrize(("has_new_secret", "roles"), [(True, ["read"]), (False, [])])
+def test_the_end_of_a_rotation_widens_no_rights_in_a_copy(raftkit, has_new_secret, roles):
+    new_token(Path("tokens"), "app", "write")
+    before = Path("tokens").read_text()
+    raftkit.json("token", "rotate", "app", "--show")
+    Path("n1").mkdir()
+    Path("n1/raftkit.toml").touch()
+    text = Path("tokens").read_text() if has_new_secret else before
+    Path("n1/tokens").write_text(text.replace("app write", "app read"))
+    done = raftkit("token", "rotate", "app", "--finish")
+    valid = read_tokens(Path("tokens")).tokens[0].digest
+    assert [(each.role, each.digest) for each in read_tokens(Path("n1/tokens")).tokens] == [(r, valid) for r in roles]
+    assert ("other rights" in done.stderr) != has_new_secret
 
 
 @pytest.mark.slow

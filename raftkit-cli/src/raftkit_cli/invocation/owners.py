@@ -2,7 +2,7 @@
 
 That owner can change the folder meanwhile. So it is resolved once, and everything below it is reached through open
 descriptors, never through a symbolic link. A file with a second name may belong elsewhere, and keeps its owner. So
-does a file that replaces one of root's which the group or everybody may read.
+does a file that replaces one of root's which another group or everybody may read.
 """
 
 from __future__ import annotations
@@ -45,9 +45,13 @@ if sys.platform != "win32":
             for descriptor, path, found in _of_root(top, missing, levels):
                 old = before.get(path, found)
                 is_shared = stat.S_ISREG(found.st_mode) and old.st_mode & found.st_mode & (stat.S_IRGRP | stat.S_IROTH)
-                if (found.st_ino, found.st_ctime_ns) not in versions and not (is_shared and old.st_ino != found.st_ino):
-                    with suppress(OSError):  # some file systems have no owners
+                if (found.st_ino, found.st_ctime_ns) in versions:
+                    continue
+                with suppress(OSError):  # some file systems have no owners
+                    if not is_shared or old.st_ino == found.st_ino:
                         os.fchown(descriptor, owner.st_uid, owner.st_gid)
+                    elif found.st_gid == 0 and not found.st_mode & stat.S_IROTH:  # as root's umask 027 leaves it
+                        os.fchown(descriptor, owner.st_uid, -1)
             os.close(top)
 
     def _of_root(

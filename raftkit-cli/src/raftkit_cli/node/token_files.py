@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raftkit_cli.invocation.output import Output
 from raftkit_cli.invocation.owners import keep_owner
-from raftkit_core.admin.tokens import read_tokens, replace_token
+from raftkit_core.admin.tokens import Token, read_tokens, replace_token
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.durable_files import follow_own_links
 from raftkit_core.util.shell_words import shell_word
@@ -59,13 +59,26 @@ def revoke_with_copies(out: Output, path: Path, name: str, revoke: Callable[[], 
             void = _secrets_of(name, copy) - valid if os.path.lexists(copy) else set()
             if void & before:
                 with checked_change(out, copy):
-                    replace_token(copy, name, kept)
+                    replace_token(copy, name, _entry_for(out, copy, kept))
                 changed.append(str(copy))
             elif void:
                 out.warn(f"{copy} accepts another secret for {name}; if it is of this cluster, copy {path} there")
         except ConfigError as error:
             out.warn(f"{copy} may still accept the revoked secret, so copy {path} there: {error.message}")
     return changed
+
+
+def _entry_for(out: Output, copy: Path, kept: Token | None) -> Token | None:
+    """What stays of a token in ``copy``. A copy may give it other rights, and a revocation must not widen them."""
+    if kept is None:
+        return None
+    entries = [token for token in read_tokens(copy).tokens if token.name == kept.name]
+    if own := next((token for token in entries if token.digest == kept.digest), None):
+        return own
+    if all((token.role, token.prefixes) == (kept.role, kept.prefixes) for token in entries):
+        return kept
+    out.warn(f"{copy} gave {kept.name} other rights, so it has not got the valid secret: add that token there again")
+    return None
 
 
 def _secrets_of(name: str, path: Path) -> set[bytes]:
