@@ -153,6 +153,15 @@ def test_a_bad_import_url_raises_a_typed_error(
         plugins.log_storage(f"import:{path}", context)
 
 
+def test_the_hint_for_an_unfinished_class_names_its_missing_methods(plugins: Any, module: str, context: Any) -> None:
+    with pytest.raises(BrokenPlugin) as unfinished:
+        plugins.state_machine("import:raftkit_core.state_machine.interface:RaftStateMachine", context)
+    assert unfinished.value.hint == "add to the class: apply, restore, snapshot"
+    with pytest.raises(BrokenPlugin) as other:
+        plugins.log_storage("import:my_adapters:needs_more", context)
+    assert "keyword arguments" in str(other.value.hint)
+
+
 def test_the_hint_for_a_module_that_raises_leads_to_its_traceback(plugins: Any, site: Any, context: Any) -> None:
     (site.folder / "broken_module.py").write_text("raise ValueError('at import')\n")
     with pytest.raises(BrokenPlugin) as raised:

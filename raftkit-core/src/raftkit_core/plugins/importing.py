@@ -113,10 +113,10 @@ def _call(found: Callable[..., Any], name: str, arguments: Mapping[str, Any]) ->
     except RaftError:
         raise
     except Exception as error:
-        raise BrokenPlugin(
-            f"{name} failed: {type(error).__name__}: {error}",
-            hint=f"it gets those of the keyword arguments {' and '.join(arguments)} that it names, and nothing else",
-        ) from error
+        hint = f"it gets those of the keyword arguments {' and '.join(arguments)} that it names, and nothing else"
+        if inspect.isabstract(found):
+            hint = f"add to the class: {', '.join(sorted(getattr(found, '__abstractmethods__', ())))}"
+        raise BrokenPlugin(f"{name} failed: {type(error).__name__}: {error}", hint=hint) from error
 
 
 def _parameters(found: Any) -> frozenset[str]:
