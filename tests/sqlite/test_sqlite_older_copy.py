@@ -366,3 +366,16 @@ async def test_a_floor_that_outlives_its_database_refuses_no_store(live, crashed
     async with kv(folder) as machine:
         await put(machine, b"second")
         await machine.measure_state_bytes()
+
+
+async def test_a_copy_whose_lock_file_was_taken_after_a_checkpoint_opens(live):
+    async with kv(live) as machine:
+        await put(machine, b"newer")
+        folder = killed(live)
+        sql(machine, "PRAGMA wal_checkpoint")
+        await machine.measure_state_bytes()
+        await put(machine, b"newest")
+        shutil.copyfile(live / "kv.db.lock", folder / "kv.db.lock")
+    async with kv(folder) as machine:
+        await machine.measure_state_bytes()
+        assert await words(machine) == {b"newer"}

@@ -18,15 +18,17 @@ Progress: TypeAlias = tuple[int, ...]
 
 class Floor(msgspec.Struct, frozen=True, array_like=True):
     """The progress that the database has without its write-ahead log; see ``older_copy.py``. Once it ``is_broken``,
-    a database that shows at least this progress is a mix of old and new pages."""
+    a database that shows at least this progress is a mix of old and new pages. The floor says nothing about the
+    write-ahead log with ``ended_salts``, which led up to it."""
 
     progress: Progress
     is_broken: bool
+    ended_salts: str
     crc: int
 
     @classmethod
-    def of(cls, progress: Progress, is_broken: bool) -> Floor:
-        return cls(progress, is_broken, crc32(msgspec.json.encode((progress, is_broken))))
+    def of(cls, progress: Progress, is_broken: bool, ended_salts: str = "") -> Floor:
+        return cls(progress, is_broken, ended_salts, crc32(msgspec.json.encode((progress, is_broken, ended_salts))))
 
 
 class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -70,7 +72,7 @@ class FileLock(StoreLock):
             self._wal = msgspec.convert(self.notes, WalNotes)
         if self._wal.crc is not None and self._wal.crc != self._wal.checksum():
             self._wal = WalNotes(self._wal.wal, self._wal.synced, floor=self.floor)
-        if (floor := self.floor) is not None and floor != Floor.of(floor.progress, floor.is_broken):
+        if (floor := self.floor) is not None and floor != Floor.of(floor.progress, floor.is_broken, floor.ended_salts):
             self._wal = msgspec.structs.replace(self._wal, floor=None)
 
     @property
@@ -104,9 +106,9 @@ class FileLock(StoreLock):
     def floor(self) -> Floor | None:
         return self._wal.floor
 
-    def expect_floor(self, progress: Progress) -> None:
+    def expect_floor(self, progress: Progress, ended_salts: str) -> None:
         """Not synced: the lower floor that a power loss may leave raises no false alarm."""
-        self._record(msgspec.structs.replace(self._wal, floor=Floor.of(progress, False)), sync=False)
+        self._record(msgspec.structs.replace(self._wal, floor=Floor.of(progress, False, ended_salts)), sync=False)
 
     def note_broken_floor(self, progress: Progress) -> None:
         self._record(msgspec.structs.replace(self._wal, floor=Floor.of(progress, True)), sync=True)

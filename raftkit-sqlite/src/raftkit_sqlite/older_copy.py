@@ -26,7 +26,7 @@ from raftkit_core.util.durable_files import read_at
 from raftkit_sqlite.database import connect_to_inspect
 from raftkit_sqlite.lock import FileLock, Progress
 from raftkit_sqlite.translate import corrupt
-from raftkit_sqlite.wal import has_commit, new_salts
+from raftkit_sqlite.wal import WalLength, has_commit, new_salts
 
 CHECK_SECONDS = 0.1
 """Commits check the files at most this often. Two system calls in each would make a small batch a tenth slower."""
@@ -83,8 +83,11 @@ class OlderCopyWatch:
         if floor is None:
             return
         if not floor.is_broken:
+            # A copy of a running node may have a lock file that is newer than the other two.
+            if not has_commit(self._wal) or WalLength.of(self._wal).salts == floor.ended_salts:
+                return
             with self._path.open("rb") as file:
-                if not has_commit(self._wal) or not self._is_below(floor.progress, file.fileno()):
+                if not self._is_below(floor.progress, file.fileno()):
                     return
         # If the write-ahead log does not lift it to the floor, it is a whole older state, as `.restore` leaves it.
         shown = self._read(lambda: connect_to_inspect(self._path))
@@ -128,14 +131,14 @@ class OlderCopyWatch:
         self._unchecked_from = None
         if salts is not None:
             if self._salts is not None:
-                self._lock.expect_floor(progress)
+                self._lock.expect_floor(progress, self._salts.hex())
             self._salts = salts
 
     def lower_floor(self) -> None:
         """Call this when the progress may have gone back, as when a tool cuts off committed entries."""
         progress, floor = self._store.written_progress(), self._lock.floor
         if floor is not None and progress < floor.progress:
-            self._lock.expect_floor(progress)
+            self._lock.expect_floor(progress, floor.ended_salts)
         if self._unchecked_from is not None:
             self._unchecked_from = min(self._unchecked_from, progress)
 
