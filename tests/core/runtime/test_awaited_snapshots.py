@@ -7,6 +7,7 @@ import pytest
 from raftkit_core import Config
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.runtime.snapshots import CAPTURE_SECONDS
+from raftkit_core.state_machine.capture import Chunks, capture
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import CompareAndSet
@@ -160,3 +161,20 @@ async def test_a_snapshot_that_cannot_be_written_is_released():
         (await cluster.leader()).trigger().snapshot()
         await asyncio.sleep(0.5)
         assert len(closed) == 1
+
+
+async def test_chunks_that_could_also_be_awaited_are_iterated():
+    class Cursor(Chunks):
+        def __await__(self):
+            raise AssertionError("awaited")
+
+    class WithCursor(KvStateMachine):
+        def snapshot(self):
+            return Cursor(super().snapshot())
+
+    assert isinstance(await capture(WithCursor()), Cursor)
+    async with memory_cluster(1, machine=WithCursor) as cluster:
+        raft = await cluster.leader()
+        await raft.kv_put("k", b"v")
+        raft.trigger().snapshot()
+        await raft.wait(5).metrics(lambda now: now.snapshot is not None)

@@ -33,7 +33,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from msgspec import DecodeError
 
@@ -43,7 +43,7 @@ from raftkit_core.errors import Fatal, LevelMismatch, RPCTimeout, StorageCorrupt
 from raftkit_core.runtime.callbacks import fatal_on_error
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
-from raftkit_core.state_machine.capture import Chunks
+from raftkit_core.state_machine.capture import Chunks, is_pending
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -148,7 +148,7 @@ class SnapshotBuilder:
         self.written_bytes = 0
         self.task = asyncio.Task(self._write(meta, header, system, taken, is_captured))
         self.task.add_done_callback(self._build_done)
-        if not isinstance(taken, Awaitable):
+        if not is_pending(taken):
             return None
         self.task.add_done_callback(partial(_end_capture, taken, is_captured))
         return is_captured
@@ -161,7 +161,7 @@ class SnapshotBuilder:
         taken: AsyncIterator[bytes] | Awaitable[AsyncIterator[bytes]],
         is_captured: asyncio.Event,
     ) -> SnapshotMeta:
-        chunks = Chunks(await self._capture(taken) if isinstance(taken, Awaitable) else taken)
+        chunks = Chunks(await self._capture(taken) if is_pending(taken) else cast("AsyncIterator[bytes]", taken))
         is_captured.set()
         self._chunk_begins()
         timed = timed_chunks(chunks, self._stalls, self._machine, self._chunk_begins, self._chunks_ended)

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable
 from contextlib import aclosing, asynccontextmanager
+from typing import TypeGuard, cast
 
 from raftkit_core.state_machine.interface import RaftStateMachine
+
+
+def is_pending(taken: object) -> TypeGuard[Awaitable[AsyncIterator[bytes]]]:
+    """Whether to await the result of ``snapshot``. What can be iterated too, like some cursors, is the chunks."""
+    return isinstance(taken, Awaitable) and not isinstance(taken, AsyncIterable)
 
 
 async def capture(machine: RaftStateMachine) -> AsyncIterator[bytes]:
     """Return the chunks of the machine's state. Nothing may be applied or restored until this has returned."""
     taken = machine.snapshot()
-    return await taken if isinstance(taken, Awaitable) else taken
+    return await taken if is_pending(taken) else cast("AsyncIterator[bytes]", taken)
 
 
 @asynccontextmanager
