@@ -2,7 +2,8 @@
 
 import asyncio
 import shutil
-from contextlib import asynccontextmanager
+import sqlite3
+from contextlib import asynccontextmanager, closing
 from itertools import pairwise
 
 import pytest
@@ -56,6 +57,20 @@ async def test_a_rejoin_moves_the_whole_folder(raftkit, tmp_path, machine, link,
         await command(raftkit, *on_n1(cluster, "node", "rejoin", "--yes", "--timeout", "60s"))
         assert contents(tmp_path / kept) == before
         assert (await cluster.start("n1")).is_pristine
+
+
+async def test_a_log_in_that_folder_goes_with_it(raftkit, tmp_path):
+    def urls(node_id):
+        log = tmp_path / f"disk-{node_id}/notes/log"
+        return {"state_machine": "import:folder_machine:Outside", "storage": f"segments://{log.as_posix()}"}
+
+    async with OnPorts(tmp_path, 3, "initial_cluster", urls) as cluster:
+        await cluster.start_all()
+        await (await cluster.leader()).write("a note", timeout=30)
+        await cluster.stop("n1")
+        before = contents(tmp_path / "disk-n1/notes")
+        await command(raftkit, *on_n1(cluster, "node", "rejoin", "--yes", "--timeout", "60s"))
+        assert contents(tmp_path / "disk-n1/damaged-1/notes") == before
 
 
 async def test_an_automatic_rejoin_moves_the_whole_folder(tmp_path):
@@ -124,6 +139,16 @@ async def test_verify_fails_if_the_digest_does_but_needs_none(raftkit, tmp_path,
     async with with_a_note(tmp_path) as cluster:
         monkeypatch.setattr(Notes, "digest", digest)
         assert ("Corruption" in await printed(raftkit, *on_n1(cluster, "storage", "verify"), code=code)) == bool(code)
+
+
+async def test_verify_accepts_a_digest_that_would_write(raftkit, tmp_path, monkeypatch):
+    def digest(self):
+        with closing(sqlite3.connect(":memory:")) as cache:
+            cache.executescript("PRAGMA query_only=1; CREATE TABLE digests(digest)")
+
+    async with with_a_note(tmp_path) as cluster:
+        monkeypatch.setattr(Notes, "digest", digest)
+        assert "is intact" in await printed(raftkit, *on_n1(cluster, "storage", "verify"))
 
 
 async def test_verify_shows_its_progress_in_the_state(raftkit, tmp_path, monkeypatch):

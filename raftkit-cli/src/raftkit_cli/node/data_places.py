@@ -18,7 +18,7 @@ from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.storage.lock import StoreLock
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
-from raftkit_core.storage.own_folders import locked_folder
+from raftkit_core.storage.own_folders import folder_to_move
 from raftkit_core.storage.segments.files import give_to_folder_owner
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
 from raftkit_core.storage.segments.markers import Marker
@@ -71,7 +71,8 @@ def find_places(parts: Parts, folder: DataFolder) -> Places:
     root = parts.context.data_dir
     assert root is not None, "a node of the command line has a folder"
     places = Places()
-    for adapter in (*([parts.machine] if parts.machine.durable else []), parts.snapshots, parts.log):
+    adapters = (*([parts.machine] if parts.machine.durable else []), parts.snapshots, parts.log)
+    for adapter in adapters:
         if isinstance(adapter, MemoryLogStorage | MemorySnapshotStorage):
             continue
         if isinstance(adapter, RaftLogStorage | RaftStateMachine) and can_erase(adapter):
@@ -80,7 +81,8 @@ def find_places(parts: Parts, folder: DataFolder) -> Places:
         try:
             folder.paths_of([adapter])
         except StorageError:
-            locked = locked_folder(adapter, root)
+            has_known_files = isinstance(adapter, SegmentLogStorage | FileSnapshotStorage)
+            locked = None if has_known_files else folder_to_move(adapter, adapters, root)
             if files := _own_files(adapter, root) if locked is None else _whole(locked, adapter, root):
                 places.outside.append(Move(files, _free_folder(files)))
             if isinstance(adapter, SegmentLogStorage):
@@ -89,7 +91,21 @@ def find_places(parts: Parts, folder: DataFolder) -> Places:
             places.inside.append(adapter)
     if places.is_on_server and (files := redis_files(root, parts.context.group)):
         places.inside.append(_Files(files))
+    places.outside = _each_once(places.outside)
     return places
+
+
+def _each_once(moves: list[Move]) -> list[Move]:
+    """Leave out the files that go with a folder of another move, or with a later move."""
+    real = [[file.parent.resolve() / file.name for file in move.files] for move in moves]
+    moved = set().union(*real)
+    kept = []
+    for number, move in enumerate(moves):
+        later = set().union(*real[number + 1 :])
+        pairs = zip(move.files, real[number], strict=True)
+        if files := [file for file, path in pairs if path not in later and moved.isdisjoint(path.parents)]:
+            kept.append(Move(files, move.target))
+    return kept
 
 
 def redis_files(data_dir: Path, group: str) -> list[Path]:

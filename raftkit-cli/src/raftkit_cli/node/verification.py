@@ -10,7 +10,7 @@ from raftkit_core.offline.machine import applied_by
 from raftkit_core.offline.store import ProgressListener
 from raftkit_core.offline.verify import StoreReport, problem_in
 from raftkit_core.storage.file_snapshots import CURRENT
-from raftkit_core.storage.own_folders import locked_folder
+from raftkit_core.storage.own_folders import folder_to_move
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.soundness import SNAPSHOT, STATE_MACHINE
 from raftkit_core.util.shell_words import shell_word
@@ -50,7 +50,7 @@ async def check_state(report: StoreReport, parts: Parts, progress: ProgressListe
 def _to_rebuild(parts: Parts) -> str | None:
     """How to make the node rebuild its state machine; None if that would take the log or the snapshot away too."""
     root = parts.context.data_dir or Path()
-    if (folder := locked_folder(parts.machine, root)) is not None:
+    if (folder := folder_to_move(parts.machine, (parts.machine, parts.log, parts.snapshots), root)) is not None:
         others = filter(None, (parts.log.local_folder(), parts.snapshots.local_folder()))
         if any((root / each).resolve().is_relative_to(folder.resolve()) for each in others):
             return None

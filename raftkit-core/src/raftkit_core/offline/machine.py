@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import errno
+import logging
 from collections.abc import Awaitable
 from itertools import count
 
@@ -24,6 +26,8 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.shortage import raise_if_shortage
+
+log = logging.getLogger("raftkit.storage")
 
 
 class Standing(msgspec.Struct, frozen=True):
@@ -116,11 +120,19 @@ async def _read_rows(machine: RaftStateMachine, progress: ProgressListener) -> N
         raise_if_shortage(error)
         if isinstance(error, StorageCorrupt):
             raise
+        if _is_refused_write(error) or _is_refused_write(error.__cause__):
+            log.warning("the rows of %s are not checked, because its digest needs to write: %s", machine.name, error)
+            return
         message = f"its rows cannot be read, because its digest fails: {type(error).__name__}: {error}"
         raise StorageCorrupt(message, subject="state machine", verb="read") from error
     finally:
         counting.cancel()
         await asyncio.wait([counting])
+
+
+def _is_refused_write(error: BaseException | None) -> bool:
+    """Whether a store that is open only for reading has refused a write."""
+    return getattr(error, "sqlite_errorname", None) == "SQLITE_READONLY" or getattr(error, "errno", None) == errno.EROFS
 
 
 def _may_create(context: AdapterContext) -> AdapterContext:

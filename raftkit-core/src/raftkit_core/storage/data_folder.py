@@ -20,7 +20,7 @@ from raftkit_core.errors import NeedsRejoin, StorageError
 from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage, in_thread
 from raftkit_core.storage.guard import StoreGuard, malformed_error
 from raftkit_core.storage.lock import LOCK_SUFFIX, StoreLock, is_copy, is_held, is_replaced
-from raftkit_core.storage.own_folders import locked_folder
+from raftkit_core.storage.own_folders import folder_to_move
 from raftkit_core.storage.places import Place
 from raftkit_core.storage.receipts import RECEIPTS_FILE, file_of_group
 from raftkit_core.storage.segments.files import give_to_folder_owner
@@ -221,7 +221,7 @@ class DataFolder:
         root = self.path.resolve()
         paths = [root / file_of_group(RECEIPTS_FILE, self._group), root / BOOTSTRAP_MARKER]
         for adapter in adapters:
-            paths += _own_paths(adapter, root)
+            paths += _own_paths(adapter, adapters, root)
         present = set(filter(os.path.lexists, paths))
         return sorted(path for path in present if present.isdisjoint(path.parents))
 
@@ -318,7 +318,7 @@ def _unredirected(place: Place, adapter: UsesDisk) -> Sequence[Path]:
     return adapter.local_files() if place.real == place.configured or place.redirection() is None else ()
 
 
-def _own_paths(adapter: UsesDisk, root: Path) -> list[Path]:
+def _own_paths(adapter: UsesDisk, of_node: Sequence[UsesDisk], root: Path) -> list[Path]:
     """What ``adapter`` may have in the data folder ``root``. Raises: StorageError if it has data elsewhere."""
     name = type(adapter).__name__
     if (given := adapter.local_folder()) is None:
@@ -331,7 +331,10 @@ def _own_paths(adapter: UsesDisk, root: Path) -> list[Path]:
     if isinstance(adapter, SegmentLogStorage):
         own = [folder] if folder != root else [*root.glob("*.seg"), root / "manifest", root / f"manifest{LOCK_SUFFIX}"]
         return [*own, Marker(root, folder).path]
-    if (locked := locked_folder(adapter, root)) is not None:
+    listed = [file.with_name(file.name + suffix) for file in files for suffix in _COMPANIONS]
+    if (locked := folder_to_move(adapter, of_node, root)) is not None:
+        if locked.is_symlink() and listed and set(locked.resolve().iterdir()) <= set(listed):
+            return listed  # the link stays, and the list is complete
         if locked.is_symlink() or os.path.ismount(locked) or not locked.resolve().is_relative_to(root):
             raise StorageError(f"{locked} is a link, outside its data folder, or on a disk of its own")
         return [locked.resolve(), StoreLock(locked.resolve()).path]
@@ -341,7 +344,7 @@ def _own_paths(adapter: UsesDisk, root: Path) -> list[Path]:
         return [root / CURRENT]
     if not files:
         raise StorageError(f"{name} does not say which files in {root} are its own")
-    return [file.with_name(file.name + suffix) for file in files for suffix in _COMPANIONS]
+    return listed
 
 
 def _size_of(path: Path) -> int:
