@@ -275,6 +275,7 @@ async def test_who_reads_the_former_state_keeps_it_until_the_end(filled):
     snapshot, instance = machine.snapshot(), machine.state
     machine.reset()
     assert len(instance.orders) == 100
+    assert instance.listed("orders").result() == list(range(100))
     del instance
     assert [chunk async for chunk in snapshot] == chunks
     del snapshot

@@ -18,7 +18,7 @@ from functools import cache, partial
 from itertools import islice
 from operator import is_
 from typing import Any, NamedTuple, Protocol, TypeVar
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import msgspec
 from msgspec import inspect
@@ -552,6 +552,7 @@ class LegacyState(Unguarded):
         self.machine = machine
         self.instance: Any = object.__new__(schema.owner)
         self.instance.__dict__["_raftkit"] = self
+        self._weak_instance: ref[Any] = ref(self.instance)
         self.shapes = {name: each.shape for name, each in schema.attributes.items()}
         self._schema = schema
         self._levels = levels
@@ -588,7 +589,7 @@ class LegacyState(Unguarded):
             self._held[name] = value
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
-        return LegacyDone(function(self.instance, *args, **kwargs))
+        return LegacyDone(function(self._weak_instance(), *args, **kwargs))
 
     def apply(self, method: Method, command: Any, log: Callable[[Method, Exception], None]) -> Any:
         """Run a command and return its result. Raises: CommandRejected if the method raises. An error that may occur
