@@ -3,10 +3,12 @@
 import gc
 import weakref
 from collections import OrderedDict
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from random import Random
 
+import msgspec
 import pytest
 
 from core.replicated.working_copies import Leader, finished, no_checkpoints, on_leader
@@ -35,6 +37,8 @@ MISTAKES = {
     "grow": lambda table: [table.setdefault(-key - 1, 0) for key in table],
     "shrink": lambda table: [table.pop(key) for key, _ in table.items()],
     "shrink at the end": lambda table: [key == 9 and table.pop(0) for key in table],
+    "slice": lambda table: reversed(table)[:1],
+    "length": lambda table: len(iter(table.items())),
     "show": lambda table: repr(table.values()),
 }
 
@@ -173,6 +177,57 @@ async def test_an_unsorted_dict_has_the_order_of_a_plain_one(started, monkeypatc
             refuse(backlog.edit, *arguments)
         else:
             assert backlog.edit(*arguments, False) == edited(model, *arguments)
+
+
+def attempt(backlog, key):
+    with suppress(ValueError):
+        backlog.drop(key, True)
+
+
+def after_a_failure_ahead(backlog):
+    return [key for key in islice(backlog.numbers, 5) if key != 1 or attempt(backlog, 3) is None]
+
+
+def with_a_look_after_a_failure(backlog):
+    return [key for key in backlog.numbers if key != 3 or attempt(backlog, 3) or next(iter(backlog.numbers)) == 0]
+
+
+def encoded_after_a_look(backlog):
+    return [next(iter(backlog.numbers)), *msgspec.json.decode(msgspec.json.encode(backlog.numbers)).values()]
+
+
+def intersected(backlog):
+    return list(dict.fromkeys([16, 8, 0]).keys() & backlog.numbers.keys())
+
+
+def through_a_table(backlog):
+    return DISPATCHED["ahead"](backlog)
+
+
+DISPATCHED = {"ahead": after_a_failure_ahead}
+
+
+@pytest.mark.parametrize(
+    "look", [after_a_failure_ahead, with_a_look_after_a_failure, encoded_after_a_look, intersected, through_a_table]
+)
+async def test_a_node_that_has_seen_a_refusal_agrees_with_one_that_has_not(monkeypatch, look):
+    class Looking(Backlog):
+        @command
+        def drop(self, key: int, is_refused: bool) -> None:
+            del self.numbers[key]
+            if is_refused:
+                raise ValueError
+
+        @command
+        def looked(self) -> list[int]:
+            return look(self)
+
+    no_checkpoints(monkeypatch)
+    restarted, running = (Waiting(Node(Looking, VALUES_LEVEL).app) for _ in range(2))
+    for each in restarted, running:
+        each.add("numbers", 0, LENGTH)
+    refuse(running.drop, 0)
+    assert running.looked() == restarted.looked()
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dis
 import sys
 import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property, partial
 from types import BuiltinFunctionType, CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -48,6 +48,42 @@ def may_encode_directly(function: object, classes: Iterable[type]) -> bool:
     return reach.is_found or not reach.names.isdisjoint({"to_builtins", "orjson", "ujson", "dump_json", "dump_python"})
 
 
+def may_notice_unsorted(function: object, classes: Collection[type]) -> bool:
+    """Whether they lead to code that may act otherwise on a dict whose table is unsorted; see ``KeyOrder``.
+
+    - C code may read the table after an iteration, which has always sorted it.
+    - A command that it calls may fail, and put a key back during an iteration. A built-in iterator then meets that key
+      at the end.
+    - ``&`` and ``^`` with a built-in view on the left fill their set in another order if the right one is not built in.
+    """
+    operations = set[str]()
+
+    def note(thing: object) -> bool:
+        if type(thing) is FunctionType and _is_searched(thing.__module__):
+            operations.update(_operations_in(thing.__code__))
+        return _is_encoder(thing) or _is_converter(thing)
+
+    is_found, names, _ = _follow_names(note, function, classes, enters_tables=True)
+    if is_found:
+        return True
+    if not operations.isdisjoint({"&", "&=", "^", "^="}) and not names.isdisjoint({"keys", "items"}):
+        return True
+    named = (vars(base)[name] for each in classes for base in each.__mro__ for name in names.intersection(vars(base)))
+    may_call_commands = "getattr" in names or any(_is_marked(each) and not each.is_query for each in named)
+    return may_call_commands and "PUSH_EXC_INFO" in operations
+
+
+def _operations_in(code: CodeType) -> Iterator[str]:
+    yield from (each.argrepr if each.opname == "BINARY_OP" else each.opname for each in dis.get_instructions(code))
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from _operations_in(each)
+
+
+def _is_marked(thing: object) -> bool:
+    return type(thing).__module__ == "raftkit_core.replicated.methods"
+
+
 def _is_converter(thing: object) -> bool:
     return thing is msgspec.convert or models.reads_dicts_directly(thing)
 
@@ -68,9 +104,11 @@ class _Reach(NamedTuple):
     """The names in those functions that import something when they run. They cannot be followed."""
 
 
-def _follow_names(is_wanted: Callable[[object], bool], function: object, classes: Iterable[type]) -> _Reach:
+def _follow_names(
+    is_wanted: Callable[[object], bool], function: object, classes: Iterable[type], *, enters_tables: bool = False
+) -> _Reach:
     """Follow the names in ``function``. An attribute may be one of any class or module that was named on the way, or
-    of one of the ``classes``."""
+    of one of the ``classes``. ``enters_tables`` also follows the functions in a dict, list or tuple."""
     names = set[str]()
     owners = list[object](classes)
     imported = set[str]()
@@ -92,6 +130,10 @@ def _follow_names(is_wanted: Callable[[object], bool], function: object, classes
                     imported |= own
                 pending += used
                 pending += [getattr(each, "__wrapped__", None), *map(_content, each.__closure__ or ())]
+            elif enters_tables and type(each) is dict:
+                pending += filter(callable, [*each.values()])
+            elif enters_tables and (type(each) is list or type(each) is tuple):
+                pending += filter(callable, each)
             elif _is_searched(type(each).__module__):
                 pending.append(type(each))
         spaces = [vars(base) for owner in owners for base in getattr(owner, "__mro__", (owner,))]
@@ -114,7 +156,7 @@ def _unwrapped(thing: Any) -> object:
         return thing.__func__
     if kind is CACHED_FUNCTION or kind is CachedMethod:
         return thing.__wrapped__
-    return thing.function if kind.__module__ == "raftkit_core.replicated.methods" else thing
+    return thing.function if _is_marked(thing) else thing
 
 
 def _content(cell: CellType) -> object:
