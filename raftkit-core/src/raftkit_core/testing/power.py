@@ -154,8 +154,15 @@ class UnsyncedFiles:
         """Record the current content of this file or folder as durable."""
         found = os.fstat(descriptor)
         if stat.S_ISDIR(found.st_mode):
-            with os.scandir(descriptor) as entries:
-                self._names[_key(found)] = {entry.name: _key(entry.stat(follow_symlinks=False)) for entry in entries}
+            names = self._names[_key(found)] = {}
+            for name in os.listdir(descriptor):
+                with suppress(FileNotFoundError):  # another thread may be removing a snapshot
+                    child = os.stat(name, dir_fd=descriptor, follow_symlinks=False)
+                    if stat.S_ISDIR(child.st_mode):  # it survives as a folder, which is empty until it is synced
+                        if _key(child) not in self._kept_open:
+                            self._kept_open[_key(child)] = os.open(name, os.O_RDONLY, dir_fd=descriptor)
+                        self._names.setdefault(_key(child), {})
+                    names[name] = _key(child)
         elif stat.S_ISREG(found.st_mode):
             self._contents[_key(found)] = _read_whole(descriptor, found.st_size)
 
