@@ -116,13 +116,16 @@ def follow_own_links(path: Path) -> Path:
 
     Another user's link is never followed, because with it that user would choose which file root replaces.
     """
+    trusted = {0}
+    if sys.platform != "win32":
+        trusted.add(os.geteuid())
     for _ in range(_LINKS_MAX):
         try:
             text, owners = _read_link(path)
         except OSError:  # it is not a link
             break
         target = path.parent / text
-        if not owners <= {0, 0 if sys.platform == "win32" else os.geteuid()} or not os.access(target.parent, os.W_OK):
+        if not owners <= trusted or not os.access(target.parent, os.W_OK):
             break
         path = target
     return path
