@@ -370,6 +370,9 @@ class HeartbeatSender:
 
     def send(self, command: SendHeartbeat, client_of: Callable[[NodeId], RaftNetwork | None]) -> None:
         """Send to every peer of ``command``."""
+        if len(self._calls) > len(command.peers):
+            peers = dict(command.peers)
+            self._calls = {target: calls for target, calls in self._calls.items() if target in peers or calls}
         for target, _ in command.peers:
             self.send_to(target, command, client_of)
 
