@@ -51,9 +51,7 @@ async def leave_behind(world, write):
     leader, follower = await world.leader(), await world.follower()
     world.hub.isolate(follower.id, silent=False)
     await write(leader)
-    index = await world.compact(leader)
-    await leader.wait(600).metrics(lambda now: now.purged is not None and now.purged.index >= index)
-    return follower, index
+    return follower, await world.compact(leader)
 
 
 async def catch_up(world, follower, index):
@@ -62,13 +60,13 @@ async def catch_up(world, follower, index):
     assert follower.metrics().value.snapshot.index >= index
 
 
-def put_keys(leader):
-    return leader.write_many([Put(f"key/{key}", LARGE) for key in range(STATE_VALUES)])
+def put_keys(number):
+    return lambda leader: leader.write_many([Put(f"key/{key}", LARGE) for key in range(1 if number else STATE_VALUES)])
 
 
 @cycle("memory", most_garbage_bytes=INSTALL_GARBAGE_BYTES)
 async def installs(world, number):
-    await catch_up(world, *await leave_behind(world, put_keys))
+    await catch_up(world, *await leave_behind(world, put_keys(number)))
 
 
 @cycle("memory", machine=Office, most_garbage_bytes=INSTALL_GARBAGE_BYTES)
@@ -82,7 +80,7 @@ async def class_installs(world, number):
 
 @cycle("memory")
 async def interrupted_installs(world, number):
-    follower, index = await leave_behind(world, put_keys)
+    follower, index = await leave_behind(world, put_keys(number))
     leader = await world.leader()
     world.hub.latency = 0.01
     world.hub.heal()

@@ -91,6 +91,7 @@ class World:
         node.trigger().snapshot()
         await node.wait(WAIT_SECONDS).metrics(lambda now: now.snapshot is not None and now.snapshot.index >= index)
         node.trigger().purge_log(index)
+        await node.wait(600).metrics(lambda now: now.purged is not None and now.purged.index >= index)
         return index
 
     async def settled(self):
