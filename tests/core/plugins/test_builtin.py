@@ -162,8 +162,8 @@ def test_the_hint_for_an_unfinished_class_names_its_missing_methods(plugins: Any
     assert "keyword arguments" in str(other.value.hint)
 
 
-def test_the_hint_for_a_module_that_raises_leads_to_its_traceback(plugins: Any, site: Any, context: Any) -> None:
+def test_the_hint_for_a_module_that_raises_names_the_line(plugins: Any, site: Any, context: Any) -> None:
     (site.folder / "broken_module.py").write_text("raise ValueError('at import')\n")
     with pytest.raises(BrokenPlugin) as raised:
         plugins.log_storage("import:broken_module:Mine", context)
-    assert "import broken_module" in (raised.value.hint or "")
+    assert f"see line 1 of {site.folder / 'broken_module.py'}" in (raised.value.hint or "")

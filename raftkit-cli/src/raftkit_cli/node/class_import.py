@@ -10,7 +10,6 @@ import sys
 from contextlib import redirect_stdout
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from traceback import extract_tb
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_core.errors import BrokenPlugin
@@ -29,12 +28,8 @@ def machine_of(name: str) -> ReplicatedMachine:
     if (folder := str(Path.cwd())) not in sys.path:
         sys.path.append(folder)
     earlier = set(sys.modules)
-    try:
-        with redirect_stdout(sys.stderr):
-            found = imported(AdapterUrl.parse(f"import:{name.removeprefix('import:')}"))
-    except BrokenPlugin as error:
-        error.hint = error.hint or getattr(error.__cause__, "hint", None) or _import_hint(error.__cause__ or error)
-        raise
+    with redirect_stdout(sys.stderr):
+        found = imported(AdapterUrl.parse(f"import:{name.removeprefix('import:')}"))
     if Replicated not in getattr(found, "__mro__", ())[1:]:
         raise BrokenPlugin(f"{name} is not a replicated class", hint="name a subclass of raftkit_core.Replicated")
     _refuse_hidden_files({found.__module__, *(sys.modules.keys() - earlier)})
@@ -65,12 +60,6 @@ def _refuse_hidden_files(modules: set[str]) -> None:
 
 def _have_same_lines(one: Path, other: Path) -> bool:
     return other.is_file() and one.read_bytes().splitlines() == other.read_bytes().splitlines()
-
-
-def _import_hint(error: BaseException) -> str:
-    frames = [each for each in extract_tb(error.__traceback__) if each.name == "<module>"]
-    place = f"see line {frames[-1].lineno} of {frames[-1].filename}; " if frames else ""
-    return f"{place}the import must work here, with the packages and environment variables that the nodes have"
 
 
 def _zone_with_another_date() -> str:

@@ -6,12 +6,12 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
+from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
 from raftkit_core.errors import BadAdapterUrl, BrokenPlugin, RaftError
 from raftkit_core.plugins.url import AdapterUrl, did_you_mean
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.util.shell_words import shell_word
 from raftkit_core.util.upgrade_hints import ENVIRONMENT
 
 if TYPE_CHECKING:
@@ -87,8 +87,14 @@ def _import(module_name: str, url: AdapterUrl) -> Any:
     except (Exception, SystemExit) as error:
         raise BrokenPlugin(
             f"{url}: importing {module_name} failed: {type(error).__name__}: {error}",
-            hint=f"correct the module; python -c {shell_word(f'import {module_name}')} shows the traceback",
+            hint=getattr(error, "hint", None) or _import_hint(error),
         ) from error
+
+
+def _import_hint(error: BaseException) -> str:
+    frames = [each for each in extract_tb(error.__traceback__) if each.name == "<module>"]
+    place = f"see line {frames[-1].lineno} of {frames[-1].filename}; " if frames else ""
+    return f"{place}the import must work here, with the packages and environment variables that the nodes have"
 
 
 def _attribute_of(module: Any, attribute: str, url: AdapterUrl) -> Any:
