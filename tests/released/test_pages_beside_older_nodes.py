@@ -7,6 +7,7 @@ from mixed_cluster import TODAY, Release, lead, start, started
 from old_version import releases_since
 from waiting import eventually
 
+from raftkit_core.errors import Unreachable
 from raftkit_core.types.keys import KeyRange
 from raftkit_http import Client
 from raftkit_http.client.framed_queries import FramedQueries
@@ -34,10 +35,12 @@ async def test_a_client_uses_frames_only_with_new_nodes_and_goes_on_at_an_old_on
             await read(client)
             assert not frames
         async with Client(cluster.addresses[:1], timeout=60, discover=False) as client:
+            await eventually(client.status, ignoring=Unreachable)
             await read(client)
             assert len(frames) == 4
             await cluster.nodes["n1"].stop()
             start(cluster, "n1", old)
+            await eventually(client.status, ignoring=Unreachable)
             await read(client)
             frames.clear()
             await read(client)
