@@ -154,7 +154,7 @@ async def method_outcomes(cluster, part, name, made):
                     else {"result_id": found, "state": state - counts}
                 )
             yield parameter, label, found
-            if raft.metrics().value.last_log_index != index or name == "prepare_edit":
+            if raft.metrics().value.last_log_index != index or name in ("prepare_edit", "transfer_leader"):
                 await undo(cluster, part, name)
                 right = await right_arguments(cluster, part, name, jobs=int(part == "jobs"))
     await undo(cluster, part, name)
