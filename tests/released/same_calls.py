@@ -145,6 +145,7 @@ async def method_outcomes(cluster, part, name, made):
                 if name != "transfer_leader" or not isinstance(found, TransferFailed | OutcomeUnknown):
                     break
                 await undo(cluster, part, name)
+                await right_arguments(cluster, part, name)  # the data again
             if not isinstance(found, Exception):
                 state = await state_of(raft, part, name)
                 # A class is not emptied between calls, so its numbers grow.
