@@ -11,6 +11,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from redis import exceptions as driver
@@ -96,7 +97,6 @@ class RedisLink:
             "socket_connect_timeout": options.timeout_s,
             "retry": Retry(NoBackoff(), 0),
             "decode_responses": False,
-            "redis_connect_func": self._greet,
         }
         tcp: dict[str, Any] = {"host": options.host, "port": options.port, "socket_keepalive": True}
         if options.socket_path:
@@ -109,21 +109,34 @@ class RedisLink:
         self._loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(options.timeout_s):
-                await connection.connect()
+                with self._noting_silence(connection):
+                    await connection.connect()
         except driver.ResponseError as error:
             # A server or proxy that does not know HELLO quotes its arguments.
             error.args = (str(error).partition(", with args")[0],)
             raise
         self.contact.note_server()
 
-    async def _greet(self, connection: Any) -> None:
-        """Make the usual handshake on an open socket."""
-        now = asyncio.get_running_loop().time
-        began = now()
+    @contextmanager
+    def _noting_silence(self, connection: Any) -> Iterator[None]:
+        """Note the server if its socket is open, but the handshake takes long.
+
+        redis-py's ``redis_connect_func`` could time the handshake, but that uses a function that Python 3.16 lacks.
+        """
+        loop, seconds = asyncio.get_running_loop(), _SILENT_SHARE * self._options.timeout_s
+        is_silent = False
+
+        def look() -> None:
+            nonlocal is_silent, timer
+            is_silent |= connection.is_connected
+            timer = loop.call_later(seconds, look)
+
+        timer = loop.call_later(seconds, look)
         try:
-            await connection.on_connect()
+            yield
         finally:
-            if now() - began >= _SILENT_SHARE * self._options.timeout_s:
+            timer.cancel()
+            if is_silent:
                 self.contact.note_server()
 
     async def disconnect(self) -> None:
