@@ -125,6 +125,7 @@ class RedisLink:
         """
         loop, seconds = asyncio.get_running_loop(), _SILENT_SHARE * self._options.timeout_s
         is_silent = False
+        timer: asyncio.TimerHandle
 
         def look() -> None:
             nonlocal is_silent, timer
