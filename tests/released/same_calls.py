@@ -31,7 +31,7 @@ from mailer import Mailer
 
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.clock import SystemClock
-from raftkit_core.errors import Fatal, OutcomeUnknown, TransferFailed
+from raftkit_core.errors import Fatal, OutcomeUnknown, TransferFailed, WaitTimeout
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.keys import ALL_KEYS
@@ -146,6 +146,9 @@ async def method_outcomes(cluster, part, name, made):
                     break
                 await undo(cluster, part, name)
                 await right_arguments(cluster, part, name)  # the data again
+            if (part, name) == ("trigger", "transfer_leader") and not isinstance(found, Exception):
+                with suppress(WaitTimeout):  # it returns before the transfer, and a follower ignores it
+                    await raft.wait(2).current_leader("n2")
             if not isinstance(found, Exception):
                 state = await state_of(raft, part, name)
                 # A class is not emptied between calls, so its numbers grow.
@@ -212,8 +215,11 @@ async def node_outcome(parameter, label):
     async with open_raft(**arguments) as raft:
         if arguments["initial_cluster"]:
             await raft.kv_put("key", b"1")
+        if parameter == "tags" and label != "None":  # a node publishes them after its start
+            await raft.wait(30).metrics(lambda now: "priority" in now.membership.membership.nodes["n1"].tags)
         status = await raft.status()
-        found = [status.id, status.cluster, raft.group, raft.config.heartbeat_interval_ms, status.members]
+        members = [(each.id, each.voter, each.node) for each in status.members]  # the rest varies with time
+        found = [status.id, status.cluster, raft.group, raft.config.heartbeat_interval_ms, members]
         return {"result": found, "state": sorted(name for _, _, names in os.walk(folder) for name in names)}
 
 
@@ -221,7 +227,8 @@ async def node_outcomes():
     right = opening_arguments("", Path())
     for parameter in inspect.signature(open_raft).parameters:
         labels = [each for each in variants(right[parameter]) if parameter != "config" or CONFIG_FIELDS.match(each)]
-        outcomes = await asyncio.gather(*(attempt(node_outcome(parameter, label)) for label in labels))
+        seconds = 60 if parameter == "tags" else CALL_SECONDS
+        outcomes = await asyncio.gather(*(attempt(node_outcome(parameter, label), seconds) for label in labels))
         for label, outcome in zip(labels, outcomes, strict=True):
             yield ".open_raft", parameter, label, outcome
 
@@ -276,9 +283,9 @@ async def client_outcome(owner, arguments):
         return {"result": await client.kv_get("key")}
 
 
-async def attempt(call):
+async def attempt(call, seconds=CALL_SECONDS):
     try:
-        async with asyncio.timeout(CALL_SECONDS):
+        async with asyncio.timeout(seconds):
             return await call
     except Exception as error:
         return error

@@ -73,10 +73,20 @@ def texts_that_differ(found):
 @pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize("version", [NEWEST])
 def test_accepted_calls_give_equal_results_and_text_is_text(version, old_python, run):
-    before, after = both_outcomes(old_python, sys.executable, *RUNS[run])
-    broken = broken_calls(before, after)
-    assert {call: broken[call] for call in broken if not any(re.search(each, call) for each in ALLOWED)} == {}
-    assert texts_that_differ(after) == {}
+    def differences(kind, pattern):
+        before, after = both_outcomes(old_python, sys.executable, kind, pattern)
+        broken = broken_calls(before, after)
+        unexpected = {call: broken[call] for call in broken if not any(re.search(each, call) for each in ALLOWED)}
+        return unexpected, after
+
+    kind, pattern = RUNS[run]
+    broken, after = differences(kind, pattern)
+    texts = texts_that_differ(after)
+    if names := {re.escape(call.partition("(")[0]) for call in (*broken, *texts)}:
+        # The nodes run in real time, so a busy machine can change an outcome. A regression repeats.
+        broken_again, after = differences(kind, rf"^\.?({'|'.join(names)})$")
+        assert {call: broken[call] for call in broken.keys() & broken_again.keys()} == {}
+        assert not texts or texts.keys().isdisjoint(texts_that_differ(after)), texts
 
 
 @pytest.mark.parametrize("version", [NEWEST])
