@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.released, pytest.mark.timeout(400)]
 HERE = Path(__file__).parent
 ALLOWED = {}
 """A pattern for the calls whose result has changed on purpose, and the line of the changelog that says so."""
-SHARED = r"session\.|leadership\.|admin\."
-"""These parts have the methods of the connection itself, or of each other."""
+SHARED = r"session\.|leadership\.|admin\.|trigger\.transfer_leader"
+"""These have the methods of the connection itself, or of each other."""
 RUNS = {
     "opening": ("opening", ""),
     "leader": ("leader", f"^(?!{SHARED})"),
