@@ -37,7 +37,8 @@ class SharedNetworks:
             is_same = each.choice is choice or (isinstance(choice, str) and each.choice == choice)
             if is_same and each.network in self._users:
                 return each.network
-        parts, network = parts_of(choice, {"group": context.group, "cluster": context.cluster}), make()
+        parts = parts_of(choice, {"group": context.group, "cluster": context.cluster})
+        network = make()
         address = _address_of(network)
         if network is not choice and address is not None:
             for each in known:

@@ -85,7 +85,8 @@ def _obstacles(addresses: Mapping[NodeId, str], outcomes: Mapping[str, AnnounceR
     """Why the nodes at ``addresses`` cannot bootstrap a cluster with this one."""
     silent, wrong = [], []
     for name, address in addresses.items():
-        outcome, place = outcomes.get(address), f"{name} at {address}"
+        outcome = outcomes.get(address)
+        place = f"{name} at {address}"
         if isinstance(outcome, RPCError):
             silent.append(place)
         elif isinstance(outcome, AccessDenied):

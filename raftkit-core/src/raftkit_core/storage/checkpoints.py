@@ -60,7 +60,8 @@ class FolderSnapshot(AsyncIterator[bytes]):
 
 def _rows_of(folder: Path, prefix: str) -> Generator[_Row, None, None]:
     for path in sorted(folder.iterdir()):
-        name, mode = prefix + path.name, path.lstat().st_mode
+        name = prefix + path.name
+        mode = path.lstat().st_mode
         if not _is_plain(path.name) or not (stat.S_ISDIR(mode) or stat.S_ISREG(mode)):
             raise StorageError(
                 f"{str(path)!r} cannot be part of a snapshot, which has only files and folders with plain names",
@@ -143,7 +144,8 @@ class _FolderWriter:
                 (self._root / name).mkdir(mode=0o700)
                 self._folders.add(name)
             else:
-                self._file, self._offset = open_file(self._root / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL), 0
+                self._file = open_file(self._root / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+                self._offset = 0
         except FileExistsError:
             raise _refusal(f"names {name!r:.200} twice") from None
 

@@ -196,7 +196,8 @@ def application_frames(stack: list[tuple[FrameType, int]]) -> list[tuple[FrameTy
 
 def application_traceback(error: BaseException) -> TracebackType | None:
     """Return the traceback of a method's exception without raftkit's frames, unless the bug is in those."""
-    steps, step = [], error.__traceback__
+    steps = []
+    step = error.__traceback__
     while step is not None:
         steps.append(step)
         step = step.tb_next
