@@ -35,7 +35,7 @@ from rocks_machine import Rocks
 
 class Slow(Rocks):
     def checkpoint(self, path):
-        time.sleep(2)
+        time.sleep(2)  # as a large database would take
         super().checkpoint(path)
 """
 

@@ -47,7 +47,7 @@ class Office(Replicated, name="office/1", run_on="leader"):
     def ponder(self, content: bytes, seconds: float) -> bytes:
         until = time.monotonic() + seconds
         while time.monotonic() < until and -1 not in self.notes:
-            time.sleep(0.002)
+            time.sleep(0.002)  # a slow query, which can be interrupted at each read of the state
         return content
 
 

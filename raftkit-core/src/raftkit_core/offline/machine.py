@@ -114,7 +114,7 @@ async def _read_rows(machine: RaftStateMachine, progress: ProgressListener) -> N
     try:
         if isinstance(digest := machine.digest_in_steps(), Awaitable):
             await digest
-    except NotImplementedError:
+    except NotImplementedError:  # a machine need not have a digest
         pass
     except Exception as error:
         raise_if_shortage(error)
