@@ -110,6 +110,10 @@ def test_only_a_field_that_is_always_sent_has_a_default() -> None:
     assert "default" not in fields["EnterRequest"]["capacity"] | fields["KvEventBody"]["more"]
 
 
+def test_the_hint_for_frames_is_not_offered_to_other_clients() -> None:
+    assert "fits_frame" not in str(DOCUMENT)
+
+
 def test_every_header_of_the_manual_is_declared() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/api.md").read_text()
     assert [name for name in re.findall(r"Raftkit-[\w-]+", page) if f"'{name}'" not in str(DOCUMENT)] == []

@@ -243,7 +243,7 @@ _unpack_records = msgspec.msgpack.Decoder(tuple[KeyRecord, ...]).decode
 class RangeAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """Records as they were at ``revision``. ``count`` is the number of selected keys, before filters and limits.
     ``more`` says that a limit left records out. If the request has the header ``Raftkit-Packed-Records``, a small
-    range has its records as MessagePack in ``records_b64`` instead. ``fits_frame`` is for raftkit's own client."""
+    range has its records as MessagePack in ``records_b64`` instead."""
 
     revision: int
     count: int
