@@ -5,7 +5,8 @@ import weakref
 from collections import OrderedDict
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from functools import singledispatch
+from itertools import islice, product
 from random import Random
 
 import msgspec
@@ -151,8 +152,9 @@ def refuse(method, *arguments):
 
 
 @pytest.mark.parametrize("name", ["numbers", "orders", "recent"])
-async def test_a_refused_removal_makes_no_later_command_sort_the_dict(started, sorted_tables, name):
-    backlog = started()
+async def test_a_refused_removal_makes_no_later_command_sort_the_dict(monkeypatch, sorted_tables, name):
+    no_checkpoints(monkeypatch)
+    backlog = Waiting(Leader(on_leader(Backlog)).app)
     backlog.add(name, 0, LENGTH)
     model = list(range(LENGTH))
     for number, end in enumerate([*ENDS] * 3, LENGTH):
@@ -207,10 +209,26 @@ def through_a_table(backlog):
 DISPATCHED = {"ahead": after_a_failure_ahead}
 
 
+@singledispatch
+def hidden(_, backlog):
+    raise NotImplementedError
+
+
+hidden.register(str, lambda name, backlog: globals()[name](backlog))
+
+
+def through_a_computed_name(backlog):
+    return hidden("intersected", backlog) + hidden("encoded_after_a_look", backlog)
+
+
+LOOKS = [after_a_failure_ahead, with_a_look_after_a_failure, encoded_after_a_look, intersected, through_a_table]
+
+
 @pytest.mark.parametrize(
-    "look", [after_a_failure_ahead, with_a_look_after_a_failure, encoded_after_a_look, intersected, through_a_table]
+    ("look", "level"),
+    [*product(LOOKS, [VALUES_LEVEL, None]), *product([through_a_computed_name], [OUTCOMES_LEVEL, VALUES_LEVEL])],
 )
-async def test_a_node_that_has_seen_a_refusal_agrees_with_one_that_has_not(monkeypatch, look):
+async def test_a_node_that_has_seen_a_refusal_agrees_with_one_that_has_not(monkeypatch, look, level):
     class Looking(Backlog):
         @command
         def drop(self, key: int, is_refused: bool) -> None:
@@ -223,11 +241,29 @@ async def test_a_node_that_has_seen_a_refusal_agrees_with_one_that_has_not(monke
             return look(self)
 
     no_checkpoints(monkeypatch)
-    restarted, running = (Waiting(Node(Looking, VALUES_LEVEL).app) for _ in range(2))
+    nodes = (Leader(on_leader(Looking)) if level is None else Node(Looking, level) for _ in range(2))
+    restarted, running = (Waiting(each.app) for each in nodes)
     for each in restarted, running:
         each.add("numbers", 0, LENGTH)
     refuse(running.drop, 0)
     assert running.looked() == restarted.looked()
+
+
+async def test_an_encoder_sees_the_order_once_any_command_has_iterated(monkeypatch):
+    class Exporting(Backlog, run_on="leader"):
+        @command
+        def export(self, form: str) -> bytes:
+            return getattr(self, f"_as_{form}")()
+
+        def _as_json(self):
+            return msgspec.json.encode(self.numbers)
+
+    no_checkpoints(monkeypatch)
+    backlog = Waiting(Leader(Exporting).app)
+    backlog.add("numbers", 0, LENGTH)
+    refuse(backlog.take, "numbers", "key")
+    backlog.take("numbers", "reversed", False)
+    assert list(msgspec.json.decode(backlog.export("json")).values()) == list(range(LENGTH - 1))
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)

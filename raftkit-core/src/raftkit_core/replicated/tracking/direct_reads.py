@@ -38,14 +38,29 @@ def may_read_directly(function: object, classes: Iterable[type]) -> bool:
     """Whether the names in ``function`` lead to such C code. The bare name ``convert`` counts only where it may be that
     of msgspec, because applications have such functions of their own, and the profiler makes them 3 to 11 times
     slower."""
-    reach = _follow_names(_is_converter, function, classes)
+    return _may_convert(_follow_names(_is_converter, function, classes))
+
+
+def _may_convert(reach: _Reach) -> bool:
     return reach.is_found or "convert" in reach.imported_names or {"msgspec", "convert"} <= reach.names
 
 
 def may_encode_directly(function: object, classes: Iterable[type]) -> bool:
     """Whether they lead to an encoder that bypasses a dict's methods. It passes on no committed value."""
-    reach = _follow_names(_is_encoder, function, classes)
+    return _may_encode(_follow_names(_is_encoder, function, classes))
+
+
+def _may_encode(reach: _Reach) -> bool:
     return reach.is_found or not reach.names.isdisjoint({"to_builtins", "orjson", "ujson", "dump_json", "dump_python"})
+
+
+def may_read_tables(classes: Collection[type]) -> bool:
+    """Whether any function of the ``classes`` leads to either kind of C code. It may be called by a computed name."""
+    bases = {base for each in classes for base in each.__mro__ if _is_searched(base.__module__)}
+    members = [_unwrapped(member) for base in bases for member in vars(base).values()]
+    functions = [each for each in members if type(each) is FunctionType]
+    reach = _follow_names(lambda each: _is_encoder(each) or _is_converter(each), functions, classes, enters_tables=True)
+    return _may_convert(reach) or _may_encode(reach)
 
 
 def may_notice_unsorted(function: object, classes: Collection[type]) -> bool:
