@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from core.replicated.working_copies import Leader, finished, no_checkpoints, on_leader
-from raftkit_core import Replicated, command, query
+from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, StorageCorrupt
 from raftkit_core.replicated.leader import working_copy
 from raftkit_core.replicated.machine import machine_type
@@ -371,6 +371,31 @@ async def test_who_reads_the_former_state_keeps_it_until_the_end(filled):
     assert [chunk async for chunk in snapshot] == chunks
     del snapshot
     assert order() is None
+
+
+class Shelf(Part):
+    stock: dict[str, int]
+
+    @command
+    def put(self, item: str) -> None:
+        self.stock[item] = 1
+
+    @query
+    def count(self) -> int:
+        return len(self.stock)
+
+
+class Store(Replicated):
+    shelf: Shelf
+
+
+@pytest.mark.parametrize("level", [1, VALUES_LEVEL])
+async def test_who_holds_only_a_part_of_the_former_state_keeps_it(level):
+    node = Node(Store, level)
+    node.app.shelf.put("bolt").result()
+    shelf = node.machine.state.shelf
+    node.machine.reset()
+    assert (shelf.stock, shelf.count().result()) == ({"bolt": 1}, 1)
 
 
 async def test_a_long_query_and_a_new_leader_go_on_reading_the_former_state(monkeypatch):
