@@ -1,6 +1,7 @@
 """The commands treat a database with a folder of its own as one thing."""
 
 import asyncio
+import errno
 import shutil
 import sqlite3
 from contextlib import asynccontextmanager, closing
@@ -15,7 +16,7 @@ from waiting import eventually
 
 from raftkit_cli.node import offline
 from raftkit_cli.subcommands import storage
-from raftkit_core.errors import RaftError, StorageError, StoreLostWrites
+from raftkit_core.errors import RaftError, StorageError, StorageLocked, StoreLostWrites
 from raftkit_core.offline import move
 from raftkit_core.services.damage import file_watch
 from raftkit_core.storage.data_folder import RestartToRejoin
@@ -149,6 +150,28 @@ async def test_verify_accepts_a_digest_that_would_write(raftkit, tmp_path, monke
     async with with_a_note(tmp_path) as cluster:
         monkeypatch.setattr(Notes, "digest", digest)
         assert "is intact" in await printed(raftkit, *on_n1(cluster, "storage", "verify"))
+
+
+@pytest.mark.parametrize(
+    ("error", "cause", "code"),
+    [
+        (TimeoutError(), None, 0),
+        (StorageLocked("a backup holds it"), None, 0),
+        (StorageError("cannot read"), ConnectionResetError(), 0),
+        (OSError(errno.ENOSPC, "no space for sorting"), None, 0),
+        (StorageError("cannot read"), OSError(errno.EIO, "a bad sector"), 10),
+        (FileNotFoundError("a table"), None, 10),
+        (*[StorageError("its own cause")] * 2, 10),
+    ],
+)
+async def test_verify_takes_no_transient_error_for_damage(raftkit, tmp_path, monkeypatch, caplog, error, cause, code):
+    def digest(self):
+        raise error from cause
+
+    async with with_a_note(tmp_path) as cluster:
+        monkeypatch.setattr(Notes, "digest", digest)
+        await printed(raftkit, *on_n1(cluster, "storage", "verify"), code=code)
+        assert ("are not checked" in caplog.text) == (code == 0)
 
 
 async def test_verify_shows_its_progress_in_the_state(raftkit, tmp_path, monkeypatch):

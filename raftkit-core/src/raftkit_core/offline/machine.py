@@ -12,11 +12,12 @@ from itertools import count
 
 import msgspec
 
-from raftkit_core.errors import StorageCorrupt, StorageError
+from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked
 from raftkit_core.offline.store import OfflineStore, Progress, ProgressListener, no_progress
 from raftkit_core.runtime.snapshots import adopt_levels
 from raftkit_core.state_machine.capture import captured
 from raftkit_core.state_machine.interface import AppliedState, RaftStateMachine
+from raftkit_core.storage.guard import translate_error
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.commands import SetFoundWrong
 from raftkit_core.system.machine import SystemMachine
@@ -25,7 +26,7 @@ from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
-from raftkit_core.util.shortage import raise_if_shortage
+from raftkit_core.util.shortage import is_shortage, raise_if_shortage
 
 log = logging.getLogger("raftkit.storage")
 
@@ -123,6 +124,9 @@ async def _read_rows(machine: RaftStateMachine, progress: ProgressListener) -> N
         if _is_refused_write(error) or _is_refused_write(error.__cause__):
             log.warning("the rows of %s are not checked, because its digest needs to write: %s", machine.name, error)
             return
+        if _is_transient(error):
+            log.warning("the rows of %s are not checked, so try again later: its digest fails: %r", machine.name, error)
+            return
         message = f"its rows cannot be read, because its digest fails: {type(error).__name__}: {error}"
         raise StorageCorrupt(message, subject="state machine", verb="read") from error
     finally:
@@ -133,6 +137,24 @@ async def _read_rows(machine: RaftStateMachine, progress: ProgressListener) -> N
 def _is_refused_write(error: BaseException | None) -> bool:
     """Whether a store that is open only for reading has refused a write."""
     return getattr(error, "sqlite_errorname", None) == "SQLITE_READONLY" or getattr(error, "errno", None) == errno.EROFS
+
+
+def _is_transient(error: Exception) -> bool:
+    """Whether a lock, a full disk, a timeout or a lost connection is behind ``error``. Any other error may be damage,
+    because some drivers have one class for everything."""
+    cause: BaseException | None = error
+    seen: set[int] = set()  # an error may be its own cause
+    while isinstance(cause, Exception) and id(cause) not in seen:
+        seen.add(id(cause))
+        typed = translate_error(cause, "", subject="state machine", verb="read")
+        if isinstance(typed, StorageCorrupt) or typed.is_damage:
+            return False
+        if isinstance(typed, StorageLocked | StorageFull) or is_shortage(cause):
+            return True
+        if isinstance(cause, TimeoutError | ConnectionError | BlockingIOError):
+            return True
+        cause = cause.__cause__
+    return False
 
 
 def _may_create(context: AdapterContext) -> AdapterContext:
