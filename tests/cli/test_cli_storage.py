@@ -100,6 +100,14 @@ def test_the_data_of_a_durable_machine_belongs_to_a_sound_store(raftkit: Any, ke
 
 
 @pytest.mark.slow
+def test_a_durable_machine_of_another_cluster_names_the_flag(raftkit: Any, keeper: Any) -> None:
+    keeper.make_durable("n1")
+    words = ["--state-machine", "sqlite-kv:kv.db", "--cluster", "other"]
+    for command in ["storage", "verify", "--id", "n1"], ["recover", "raftkit-data/n1"]:
+        assert "with --cluster default" in raftkit.json(*command, *words, code=10)["error"]["hint"]
+
+
+@pytest.mark.slow
 def test_a_restored_store_of_a_durable_machine_is_recovered_before_the_machine_has_data(
     raftkit: Any, keeper: Any
 ) -> None:

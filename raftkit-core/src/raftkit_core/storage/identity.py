@@ -8,6 +8,7 @@ from raftkit_core.errors import IdentityError
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import PENDING_SKIP_FORMAT, STORE_FORMAT, StoreIdentity
 from raftkit_core.types.ids import NodeId
+from raftkit_core.util.shell_words import shell_word
 
 
 class StoreOwner(msgspec.Struct, frozen=True):
@@ -35,7 +36,7 @@ class StoreOwner(msgspec.Struct, frozen=True):
         if self.cluster != context.cluster:
             raise IdentityError(
                 f"{location} belongs to cluster {self.cluster}, not to {context.cluster}",
-                hint="correct the setting cluster, or give each cluster its own store",
+                hint=f"open it with the cluster name {shell_word(self.cluster)}, or give each cluster its own store",
             )
 
 
