@@ -1,19 +1,23 @@
 """The wrong cluster is at the right address: one that a client has learnt. ``released/`` has real older nodes."""
 
 import asyncio
+import json
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
+from aiohttp import web
 from connections import CONNECTIONS, Connected, closed_after, done, each_connection, entered, is_blocking, take
 from wire_plugin import WirePlugin
 
 from raftkit_core import Config, Node, open_raft
-from raftkit_core.errors import ConfigError, Unreachable
+from raftkit_core.errors import ConfigError, OutcomeUnknown, RequestTooLarge, Unreachable
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client
+from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.client.endpoints import Endpoints, normalize
 from raftkit_http.client.known_cluster import KnownCluster
+from raftkit_http.protocol.schema import MARK_HEADER
 
 pytestmark = pytest.mark.slow
 
@@ -219,6 +223,53 @@ async def test_a_proof_costs_only_the_first_contact(release, monkeypatch):
         before = len(proofs)
         await asyncio.gather(*(client.kv_range("owner") for _ in range(20)))
         assert len(proofs) == (1 if release == "today" else before) > 0
+
+
+@asynccontextmanager
+async def left_with_a_learnt_address(kind, path, status, body):
+    """Yield a client whose given node is down. Its proven address has no keys, and answers ``path`` without a mark."""
+
+    async def handle(request):
+        if request.path == path:
+            return web.Response(status=status, **body)
+        members = {"members": [], "joint": False, "log_index": 1, "id": "n1", "leader": "n1", "term": 1}
+        data = members if request.path == "/v1/members" else {"item": None}
+        return web.json_response({"schema": "", "ok": True, "data": data}, headers={MARK_HEADER: "ours.name"})
+
+    given, learnt = free_urls(2)
+    runner = web.ServerRunner(web.Server(handle))
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, "127.0.0.1", int(learnt.rpartition(":")[2])).start()
+        async with kind([given], timeout=2) as client:
+            client.remember([learnt])
+            yield client
+    finally:
+        await runner.cleanup()
+
+
+def error_of_a_node(code):
+    error = {"code": code, "message": "refused", "retryable": code == "UNREACHABLE", "outcome": "not_applied"}
+    return {"text": json.dumps({"schema": "", "ok": False, "error": error}), "content_type": "application/json"}
+
+
+async def test_a_proxy_at_a_learnt_address_may_refuse_websockets():
+    async with left_with_a_learnt_address(Client, "/v1/ws", 403, {"text": "Forbidden"}) as client:
+        assert await client.kv_get("key") is None
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "error"),
+    [
+        (413, {"text": "too large"}, RequestTooLarge),
+        (503, error_of_a_node("UNREACHABLE"), Unreachable),  # the node is starting, or has closed the group
+        (412, error_of_a_node("PRECONDITION_FAILED"), OutcomeUnknown),  # it may be an older node of another cluster
+    ],
+)
+async def test_a_refusal_without_a_mark_counts_unless_it_could_be_about_other_data(status, body, error):
+    async with left_with_a_learnt_address(HttpClusterClient, "/v1/write", status, body) as client:
+        with pytest.raises(error):
+            await client.kv_put("key", b"")
 
 
 async def test_a_client_with_only_https_addresses_never_uses_http():

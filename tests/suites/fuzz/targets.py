@@ -120,6 +120,10 @@ class Target:
         assert self.seeds
 
 
+def _response(status: int) -> Any:
+    return SimpleNamespace(status=status, headers={}, request_info=SimpleNamespace(headers={}))
+
+
 def sample(type_: Any) -> Any:
     """A valid value of a message type, made from its annotations."""
     info = msgspec.inspect.type_info(type_)
@@ -480,7 +484,7 @@ def _http() -> dict[str, Target]:
             (Lost,),
         ),
         "client.answer": Target(
-            lambda data: decode_answer(SimpleNamespace(status=200 + zlib.crc32(data) % 400, headers={}), data, dict),  # type: ignore[arg-type]
+            lambda data: decode_answer(_response(200 + zlib.crc32(data) % 400), data, dict),
             [
                 b'{"schema": "raftkit.kv/1", "ok": true, "data": {}}',
                 b'{"schema": "e", "ok": false, "error": {"code": "X", "message": "m"}}',

@@ -43,6 +43,11 @@ def mark_in(status: bytes) -> str:
     return cluster_mark(found.cluster_id, found.cluster)
 
 
+def lacks_mark(response: aiohttp.ClientResponse) -> bool:
+    """Whether the request has named a cluster, and the response has not."""
+    return MARK_HEADER in response.request_info.headers and MARK_HEADER not in response.headers
+
+
 def _endpoint_of(message: aiohttp.ClientRequest | aiohttp.ClientResponse) -> str:
     return normalize(f"{message.url.scheme}://{message.url.host_subcomponent}:{message.url.port}")
 
@@ -94,11 +99,15 @@ class Proofs:
         return None
 
     def check(self, response: aiohttp.ClientResponse) -> str | None:
-        """Record the mark of a response. Returns why the response must not be used, or None."""
+        """Record the mark of a response. Returns why the response must not be used, or None.
+
+        An error without a mark passes, because it may be a proxy's own. Its reader must ask :func:`lacks_mark`."""
         endpoint = _endpoint_of(response)
         mark, expected = response.headers.get(MARK_HEADER), response.request_info.headers.get(MARK_HEADER)
         if mark is not None or expected is not None:
             self.cluster.heard(endpoint, None if mark is None else Shown(mark, checks=True))
+        if mark is None and not response.ok:
+            return None
         return None if expected in (None, mark) else OTHER_CLUSTER if mark else NO_CLUSTER
 
     def prove_ahead(self, endpoints: Iterable[str]) -> None:
