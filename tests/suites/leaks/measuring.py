@@ -11,6 +11,7 @@ from collections import Counter
 from pathlib import Path
 
 import psutil
+from worlds import WAIT_SECONDS
 
 ROUNDS = (4, 4, 10)
 """The number of cycles before each sample."""
@@ -33,6 +34,7 @@ async def findings_of(world, cycle, attempt):
                 await cycle.run(world, number)
             first += count
             settled = await world.settled()
+            settled["timers"] = sum([await live_timers(loop) for loop in running_loops()])
             garbage_bytes = collect_garbage()
             samples.append(held_by_the_process(settled))
     finally:
@@ -53,12 +55,27 @@ def growth_in(first, second, third):
     return found
 
 
+def running_loops():
+    """A blocking client or node has a loop of its own."""
+    return [each for each in gc.get_objects() if issubclass(type(each), asyncio.BaseEventLoop) and each.is_running()]
+
+
+async def live_timers(loop):
+    """Count them, and drop the cancelled ones. asyncio keeps up to a hundred of those, each with its context."""
+
+    async def count():
+        loop._scheduled[:] = [timer for timer in loop._scheduled if not timer.cancelled()]
+        loop._timer_cancelled_count = 0
+        heapq.heapify(loop._scheduled)
+        return len(loop._scheduled)
+
+    if loop is asyncio.get_running_loop():
+        return await count()
+    return asyncio.run_coroutine_threadsafe(count(), loop).result(WAIT_SECONDS)  # no other task may run meanwhile
+
+
 def collect_garbage():
     """Empty Python's own bounded stores, and return the bytes that were in cycles of references."""
-    loop = asyncio.get_running_loop()
-    loop._scheduled[:] = [timer for timer in loop._scheduled if not timer.cancelled()]
-    loop._timer_cancelled_count = 0
-    heapq.heapify(loop._scheduled)
     for function in cached_functions():
         function.cache_clear()
     sys._clear_type_cache()  # it keeps the names that C code has looked up
@@ -80,7 +97,6 @@ def held_by_the_process(held):
     for kind, count in Counter(map(type, gc.get_objects())).items():
         held[f"objects of {kind.__qualname__}"] += count * (kind is not Counter)
     held["tasks"] = len(asyncio.all_tasks())
-    held["timers"] = len(asyncio.get_running_loop()._scheduled)
     held["threads"] = threading.active_count()
     held["descriptors"] = psutil.Process().num_fds()
     return held
