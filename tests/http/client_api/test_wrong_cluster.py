@@ -286,3 +286,4 @@ async def test_a_client_with_only_https_addresses_never_uses_http():
 def test_an_address_has_one_spelling():
     assert normalize("HOST:1") == "http://host:1"
     assert normalize("http://[0:0:0:0:0:0:0:1]:1") == "http://[::1]:1"
+    assert normalize("http://[v1.a:b]:1") == "http://[v1.a:b]:1"
