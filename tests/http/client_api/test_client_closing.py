@@ -13,6 +13,7 @@ from library_nodes import cluster
 from raftkit_core.errors import ConfigError, OutcomeUnknown
 from raftkit_http import Client, HttpClusterClient
 from raftkit_http.api.middleware import ApiLimits
+from raftkit_http.client.exchange import Connections, Outgoing, exchange
 from raftkit_http.routes.frames import FrameServer
 
 pytestmark = pytest.mark.slow
@@ -63,6 +64,19 @@ async def test_a_close_cancelled_at_any_step_leaves_no_task_and_no_connection(
             if not was_running:
                 break
         assert steps > 1
+
+
+async def test_a_retry_while_the_connections_close_gets_a_typed_error(api_node, monkeypatch) -> None:
+    async with api_node() as node, Client([node.url], discover=False) as client:
+        session, close = client._http(), Connections.close
+
+        async def close_and_retry(pool: Connections, **options) -> None:
+            await close(pool, **options)
+            with pytest.raises(ConfigError, match="closed"):
+                await exchange(session, node.url, Outgoing(method="GET", path="/v1/status"), dict, timeout=1)
+
+        monkeypatch.setattr(Connections, "close", close_and_retry)
+    assert session.closed
 
 
 async def test_a_write_that_crosses_the_shutdown_of_a_node_goes_to_the_next(api_node, monkeypatch) -> None:
