@@ -1,16 +1,18 @@
 """Whatever a method or a validator raises costs one call, and no limit locks data in."""
 
 import asyncio
+import gc
+import weakref
 from collections import deque
 from dataclasses import dataclass
 
 import pytest
-from tills import Till, everywhere, running
+from tills import Till, call, everywhere, running
 
 from raftkit_core import command, query
 from raftkit_core.errors import BadCommand, CommandRejected
 from raftkit_core.replicated.leader import working_copy
-from raftkit_core.services.classes.leader_runs import runner
+from raftkit_core.services.classes.leader_runs import runner, slow_methods
 
 pytestmark = pytest.mark.virtual_time
 
@@ -76,6 +78,24 @@ async def test_whatever_is_raised_costs_one_call(error):
         await app.sell()
         assert await everywhere(cluster, "sold") == 1
         assert [timer.method for timer in await app.failed_timers()] == ["fail"]
+
+
+async def test_a_refused_call_is_freed():
+    """Its future has the error, whose traceback leads back to the call."""
+
+    class Refused(ValueError):
+        pass
+
+    async with running(machine=Fragile) as (_, leader):
+        for _ in range(slow_methods.QUICK_RUNS):  # after these, the method runs in the event loop
+            await Fragile(leader).fail()
+        errors = weakref.WeakSet(refusals := [Refused() for _ in range(5)])
+        while refusals:
+            PENDING.append(refusals.pop())
+            with pytest.raises(CommandRejected):
+                await leader.client_write(call("fail", of=Fragile))
+        gc.collect()
+        assert len(errors) <= 1  # the working copy keeps the last one
 
 
 async def test_a_list_above_the_limit_can_be_drained_and_moved_but_cannot_grow(monkeypatch):
