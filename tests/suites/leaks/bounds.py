@@ -9,6 +9,7 @@ from raftkit_core.replicated.leader import working_copy
 from raftkit_core.replicated.tracking import timers
 from raftkit_core.runtime import disk_speed, events, lock_waiters, peers, state_machine_worker, stats
 from raftkit_core.services import sessions
+from raftkit_core.services.classes.leader_runs import slow_methods
 from raftkit_core.system import autopilot, levels, outcomes
 
 BOUNDS = [
@@ -20,6 +21,7 @@ BOUNDS = [
     (outcomes, "HISTORY_ENTRIES", 16),
     (peers, "METHODS_KEPT", 2),
     (sessions, "OPENINGS_KEPT", 4),
+    (slow_methods, "QUICK_RUNS", 2),  # after so many, a method runs in the event loop
     (state_machine_worker, "WAITS_KEPT", 1),
     (stats, "UNCOUNTED_MAX", 2),
     (timers, "_SHARDS", 2),

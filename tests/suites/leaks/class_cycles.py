@@ -2,11 +2,14 @@
 
 import time
 from dataclasses import dataclass
+from itertools import product
 
 from worlds import LARGE, abandon, cancel_after, cycle, failing
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.recipes import Counters, ExpiringDict, WorkQueue
+
+NEEDS_A_THREAD = LARGE * 6
 
 
 @dataclass
@@ -73,13 +76,12 @@ async def jobs(world, number):
 @cycle(machine=Office)
 async def class_failures(world, number):
     office = Office(world.connection)
-    for method in office.spoil, office.look:
-        for has_bug in False, True:
-            try:
-                await method(number, LARGE, has_bug)
-            except Exception:
-                continue
-            raise AssertionError("it has not failed")
+    for method, content, has_bug in product([office.spoil, office.look], [LARGE, NEEDS_A_THREAD], [False, True]):
+        try:
+            await method(number, content, has_bug)
+        except Exception:
+            continue
+        raise AssertionError("it has not failed")
 
 
 @cycle(machine=Office)
