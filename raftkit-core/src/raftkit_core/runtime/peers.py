@@ -290,7 +290,8 @@ class PeerTable:
 
     def retire_others(self, nodes: Mapping[NodeId, Node], also: Container[NodeId | None]) -> None:
         """As :meth:`keep_only`, but let calls in progress end, such as a write that a former leader is answering."""
-        for target in [target for target in self._clients if target not in nodes and target not in also]:
+        known = [*self._clients, *self.last_error]  # closing a client makes its last call fail afterwards
+        for target in [target for target in known if target not in nodes and target not in also]:
             self.renew(target)
             self.last_error.pop(target, None)
 
