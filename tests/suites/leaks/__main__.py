@@ -1,7 +1,7 @@
 """Repeats cycles of ordinary work on a steady cluster, and fails if anything grows with their number.
 
 A cycle runs in three rounds. The first fills what is bounded. A quantity leaks if it grows in both later ones, and
-does so again when the cycle is measured a second time, with longer pauses.
+does so again when the cycle is measured twice more, with longer pauses and at last with longer rounds.
 """
 
 import argparse
@@ -20,7 +20,7 @@ import http_cycles  # noqa: F401
 import key_cycles  # noqa: F401
 import member_cycles  # noqa: F401
 from bounds import shrink_bounded_buffers
-from measuring import findings_of
+from measuring import leaks_of
 from mutants import MUTANTS
 from worlds import CYCLES, WORLDS
 
@@ -31,10 +31,7 @@ SHOWN_FINDINGS = 8
 
 async def measure(world, cycle, folder):
     async with WORLDS[world](folder, cycle.machine).running() as running:
-        found = await findings_of(running, cycle, 0)
-        running.pause_seconds *= 6  # some things only end with a timeout
-        again = await findings_of(running, cycle, 1) if found else {}
-    return {name: amount for name, amount in again.items() if name in found}
+        return await leaks_of(running, cycle)
 
 
 def run(world, name):

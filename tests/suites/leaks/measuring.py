@@ -4,6 +4,7 @@ import asyncio
 import functools
 import gc
 import heapq
+import itertools
 import sys
 import threading
 import tracemalloc
@@ -13,8 +14,12 @@ from pathlib import Path
 import psutil
 from worlds import WAIT_SECONDS
 
-ROUNDS = (4, 4, 10)
-"""The number of cycles before each sample."""
+ATTEMPTS = ((4, 4, 10), (4, 4, 10), (4, 40, 80))
+"""The number of cycles before each sample.
+
+Periodic work that is under way during a sample adds up to about 30 objects of a kind. Short rounds can take that for
+growth, even twice in a row. The last attempt is too long for it.
+"""
 LEAST_BYTES = 256
 """A line of code may keep less for each cycle, because tables grow in steps, and numbers get longer."""
 LEAST_COUNT = 0.45
@@ -23,16 +28,25 @@ OWN_FILES = {Path(__file__).name, "tracemalloc.py"}
 CACHED_FUNCTION = type(functools.cache(len))
 
 
-async def findings_of(world, cycle, attempt):
+async def leaks_of(world, cycle):
     """Return by how much each quantity that leaks has grown in one cycle."""
-    first, samples = attempt * sum(ROUNDS), []
+    numbers = itertools.count()
+    found = await findings_of(world, cycle, ATTEMPTS[0], numbers)
+    world.pause_seconds *= 6  # some things only end with a timeout
+    for rounds in ATTEMPTS[1:]:
+        again = await findings_of(world, cycle, rounds, numbers) if found else {}
+        found = {name: amount for name, amount in again.items() if name in found}
+    return found
+
+
+async def findings_of(world, cycle, rounds, numbers):
+    samples = []
     gc.disable()
     tracemalloc.start()
     try:
-        for count in ROUNDS:
-            for number in range(first, first + count):
+        for count in rounds:
+            for number in itertools.islice(numbers, count):
                 await cycle.run(world, number)
-            first += count
             settled = await world.settled()
             settled["timers"] = sum([await live_timers(loop) for loop in running_loops()])
             garbage_bytes = collect_garbage()
@@ -40,16 +54,16 @@ async def findings_of(world, cycle, attempt):
     finally:
         tracemalloc.stop()
         gc.enable()
-    found = growth_in(*samples)
-    if garbage_bytes / ROUNDS[-1] > cycle.most_garbage_bytes:
-        found["bytes that only the garbage collector frees"] = garbage_bytes / ROUNDS[-1]
+    found = growth_in(rounds, *samples)
+    if garbage_bytes / rounds[-1] > cycle.most_garbage_bytes:
+        found["bytes that only the garbage collector frees"] = garbage_bytes / rounds[-1]
     return found
 
 
-def growth_in(first, second, third):
+def growth_in(rounds, first, second, third):
     found = {}
     for name in third:
-        early, late = (second[name] - first[name]) / ROUNDS[1], (third[name] - second[name]) / ROUNDS[2]
+        early, late = (second[name] - first[name]) / rounds[1], (third[name] - second[name]) / rounds[2]
         if min(early, late) >= (LEAST_BYTES if "bytes" in name else LEAST_COUNT) and late > early / 2:
             found[name] = late
     return found
