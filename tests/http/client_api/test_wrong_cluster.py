@@ -17,6 +17,7 @@ from raftkit_http import Client
 from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.client.endpoints import Endpoints, normalize
 from raftkit_http.client.known_cluster import KnownCluster
+from raftkit_http.client.proofs import Proofs
 from raftkit_http.protocol.schema import MARK_HEADER
 
 pytestmark = pytest.mark.slow
@@ -213,16 +214,21 @@ async def test_any_node_may_be_asked_about_itself_but_for_nothing_else():
 
 
 async def test_a_proof_costs_only_the_first_contact(release, monkeypatch):
-    proofs = []
-    prove = KnownCluster.prove
+    """With an older node, that is the first use of each connection."""
+    proofs, connections = [], set()
+    prove, prepare = KnownCluster.prove, Proofs.prepare
     monkeypatch.setattr(KnownCluster, "prove", lambda *arguments: proofs.append(1) or prove(*arguments))
+    monkeypatch.setattr(Proofs, "prepare", lambda *arguments: connections.add(arguments[-1]) or prepare(*arguments))
     async with Site() as site, Client([site.given], timeout=30) as client:
-        await site.pair()
+        given, _ = await site.pair()
         await work(client)
-        await asyncio.gather(*(client.kv_range("owner") for _ in range(20)))
-        before = len(proofs)
-        await asyncio.gather(*(client.kv_range("owner") for _ in range(20)))
-        assert len(proofs) == (1 if release == "today" else before) > 0
+        await given.shutdown()
+        counts = []
+        for _ in range(5):  # the first rounds fill the pool
+            await asyncio.gather(*(client.kv_range("owner") for _ in range(20)))
+            counts.append((len(connections), len(proofs)))
+        assert counts[-1] == counts[-2]
+        assert len(proofs) == 1 if release == "today" else 1 < len(proofs) <= len(connections)
 
 
 @asynccontextmanager
