@@ -20,6 +20,7 @@ from raftkit_cli.invocation.contexts import all_contexts, remember_local, save_c
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.node.settings import with_etcd_api
+from raftkit_core.util.shell_words import shell_word
 from raftkit_http import SyncClient
 
 
@@ -101,7 +102,7 @@ def test_the_hint_names_the_folder_of_another_local_cluster_and_survives_its_dam
     make_folder(folder).save()
     save_context("mine", endpoints=["fake://n1"], directory=folder)
     raftkit.cluster.down = {"n3"}
-    assert raftkit.json("health", code=5)["error"]["hint"] == f"raftkit local restart n3 --dir '{folder}'"
+    assert raftkit.json("health", code=5)["error"]["hint"] == f"raftkit local restart n3 --dir {shell_word(folder)}"
     (folder / "cluster.json").write_text("{")
     assert raftkit.json("health", code=5)["error"]["hint"] == "start n3"
 

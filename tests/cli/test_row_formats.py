@@ -22,6 +22,7 @@ from raftkit_core.errors import BadCommand
 from raftkit_core.replicated.description import call_from_json, describe_methods
 from raftkit_core.replicated.encoding.datatypes import convert
 from raftkit_core.replicated.machine import machine_type
+from raftkit_core.util.shell_words import shell_word
 
 
 class Fields:
@@ -127,8 +128,8 @@ REFUSED = [
     ("csv", 'id,note\n1, "a, b"\n', "it has 3 cells.*--skip-spaces"),
     ("csv", "id,size\n1, L\n", "size is ' L', with a space before it; add --skip-spaces"),
     ("csv", "id,weight\n1, \n", "weight must be a number.*--skip-spaces"),
-    ("csv", "id,Made By\n1,a\n", "add --skip-column 'Made By'"),
-    ("csv", ",id\n0,1\n", "add --skip-column ''"),
+    ("csv", "id,Made By\n1,a\n", f"add --skip-column {shell_word('Made By')}"),
+    ("csv", ",id\n0,1\n", f"add --skip-column {shell_word('')}"),
     ("csv", 'id,parts\n1,"{1,2}"\n', r"select to_json\(parts\) as parts"),
     ("json", '[{"id":1},]', "row 2: it is not valid JSON"),
     ("json", '[{"id":1}', "row 1 is followed by neither"),
