@@ -226,6 +226,18 @@ def test_a_distant_group_is_found_although_the_first_host_has_only_one(stack, ru
     assert "group far: healthy" in run(f"health -e {urls[0]}", waits=True).stdout
 
 
+def test_a_group_that_is_being_created_at_a_learnt_address_is_asked(stack, run):
+    urls = free_urls(3)
+    members = {f"n{number}": Node(url) for number, url in enumerate(urls, 1)}
+    first, *_ = [stack.enter_context(opening(Path(), urls, "east", name, initial_cluster=None)) for name in members]
+    first.initialize(members)
+    first.kv_put("name", b"east", timeout=30)
+    stack.enter_context(opening(Path(), urls, "west", "n2", initial_cluster=None))
+    run(f"context set prod -e {urls[0]}")
+    assert run("health --can-stop n3", waits=True).stdout == "group east: n3 may be stopped\n"
+    assert "group west: not initialized" in run("health", 4).stderr
+
+
 @pytest.mark.process
 @pytest.mark.timeout(600)
 def test_32_groups_on_eight_hosts_get_a_new_host_and_are_restored(stack, run):
