@@ -54,6 +54,7 @@ def test_commands_go_through_the_given_address(raftkit, start, name):
     first.admin.change_membership(["n2"], retain=True)
     theirs = start(learnt, b"theirs", node_id="n2", name=name)
     with second.lock("ours"), theirs.lock("theirs"):
+        first.kv_get("owner", timeout=30)  # the follower lists its own state, and a read brings that up to date
         listed = raftkit("lock", "list", endpoint=given).stdout
         assert ("ours" in listed, "theirs" in listed) == (True, False)
     assert f"{learnt} belongs to cluster" in raftkit("status", "--json", endpoint=given).stdout
