@@ -17,6 +17,7 @@ from raftkit_core import Config, Node, open_raft
 from raftkit_core.admin.status import MemberStatus
 from raftkit_core.clock import SystemClock
 from raftkit_core.testing.ports import free_urls
+from raftkit_http import HttpClusterClient
 
 pytestmark = pytest.mark.slow
 
@@ -226,16 +227,58 @@ def test_a_distant_group_is_found_although_the_first_host_has_only_one(stack, ru
     assert "group far: healthy" in run(f"health -e {urls[0]}", waits=True).stdout
 
 
+def start_group(stack, urls, group, names=("n1", "n2", "n3"), folder=Path(), **options):
+    options["initial_cluster"] = None
+    rafts = [stack.enter_context(opening(folder, urls, group, name, **options)) for name in names]
+    rafts[0].initialize({name: Node(urls[int(name[1:]) - 1]) for name in names})
+    rafts[0].kv_put("name", group.encode(), timeout=30)
+    return rafts
+
+
 def test_a_group_that_is_being_created_at_a_learnt_address_is_asked(stack, run):
     urls = free_urls(3)
-    members = {f"n{number}": Node(url) for number, url in enumerate(urls, 1)}
-    first, *_ = [stack.enter_context(opening(Path(), urls, "east", name, initial_cluster=None)) for name in members]
-    first.initialize(members)
-    first.kv_put("name", b"east", timeout=30)
+    start_group(stack, urls, "east")
     stack.enter_context(opening(Path(), urls, "west", "n2", initial_cluster=None))
     run(f"context set prod -e {urls[0]}")
     assert run("health --can-stop n3", waits=True).stdout == "group east: n3 may be stopped\n"
     assert "group west: not initialized" in run("health", 4).stderr
+    assert "n2 belongs to no cluster yet" in run("health --group west", 4).stderr
+    refusal = " ".join(run("kv get name --group west --timeout 1", 4).stderr.split())
+    assert f"{urls[1]} (it has not shown its cluster)" in refusal
+
+
+def test_a_group_is_not_taken_for_empty_because_its_voter_has_not_listed_it(stack, run, monkeypatch):
+    urls = free_urls(3)
+    start_group(stack, urls, "east")
+    start_group(stack, urls, "west", ["n3"])
+    stack.enter_context(opening(Path(), urls, "west", "n2", initial_cluster=None))
+    list_groups = HttpClusterClient.list_groups
+
+    async def stalled(self, address=None):
+        if address == urls[2]:
+            raise TimeoutError
+        return await list_groups(self, address)
+
+    monkeypatch.setattr(HttpClusterClient, "list_groups", stalled)
+    refusal = run(f"health --can-stop n3 -e {urls[0]}", 5, waits=True).stderr
+    assert "group west: n3 must not be stopped" in refusal
+
+
+@pytest.mark.parametrize("first", ["default", "east"])
+def test_a_context_fails_over_for_all_groups_but_not_to_another_cluster(stack, run, raftkit, first):
+    urls = free_urls(3)
+    hosts = list(zip(*(start_group(stack, urls, group) for group in (first, "west")), strict=True))
+    run(f"context set prod -e {urls[0]}")
+    run("health", waits=True)
+    for raft in hosts[0]:
+        raft.shutdown()
+    assert "group west: degraded" in run("health", 5, waits=True).stderr
+    for raft in hosts[1]:
+        raft.shutdown()
+    start_group(stack, urls, "west", ["n2"], Path("theirs"), config=Config(cluster="other"))
+    start_group(stack, urls, "south", ["n2"], Path("theirs"), config=Config(cluster="other"))
+    ours = hosts[2][1].status().cluster_id
+    assert raftkit.json("status", endpoint=None)["data"]["groups"]["west"]["cluster_id"] == ours
 
 
 @pytest.mark.process

@@ -11,7 +11,7 @@ from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.exit_codes import exit_code_of
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
-from raftkit_cli.remote.client import GRACE_S, make_client, run, with_client
+from raftkit_cli.remote.client import GRACE_S, make_client, opened, run, with_client
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.status import GroupsStatus, MemberStatus
 from raftkit_core.errors import RaftError
@@ -116,41 +116,24 @@ async def each_group(
     """Run ``work`` with a client of each group, for at most ``limit_s`` each. Returns each one's result or error."""
     slots = asyncio.Semaphore(at_once)
 
-    async def work_on(group: str) -> T:
+    async def one(group: str) -> T | RaftError | CliError:
         target = resolve(invocation)
         target.group = group
-        hosts = [address for address, names in groups.by_address.items() if group in names]
-        async with make_client(invocation, target) as client:
-            client.remember([*dict.fromkeys([*hosts, *groups.by_address]), *(target.members or ())])
-            is_at_an_endpoint = any(_plain(address) in hosts for address in target.endpoints)
-            if is_at_an_endpoint or not await _is_being_created(client, hosts):
-                return await work(client)
-        # A client avoids a learnt address that shows no cluster. So it must be given these.
-        target.endpoints = hosts
-        async with make_client(invocation, target) as client:
-            return await work(client)
-
-    async def one(group: str) -> T | RaftError | CliError:
         try:
-            async with slots, asyncio.timeout(limit_s + GRACE_S):
-                return await work_on(group)
+            async with (
+                slots,
+                opened(make_client(invocation, target), target) as client,
+                asyncio.timeout(limit_s + GRACE_S),
+            ):
+                hosts = sorted(groups.by_address, key=lambda address: group not in groups.by_address[address])
+                client.remember([*hosts, *(target.members or ())])
+                return await work(client)
         except TimeoutError:
             return CliError("TIMEOUT", f"no answer within {limit_s + GRACE_S:g} s")
         except (RaftError, CliError) as error:
             return error
 
     return dict(zip(groups.names, await asyncio.gather(*map(one, groups.names)), strict=True))
-
-
-async def _is_being_created(client: ClusterClient, hosts: Sequence[str]) -> bool:
-    """Whether all these hosts of the client's group say that they have no members."""
-    with suppress(RaftError, TimeoutError):
-        async with asyncio.timeout(GRACE_S):
-            for address in hosts:
-                if (await client.status_of(address)).members:
-                    return False
-            return bool(hosts)
-    return False
 
 
 def with_groups(

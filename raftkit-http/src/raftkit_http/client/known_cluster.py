@@ -1,7 +1,8 @@
 """Keeps a client with the cluster that it was given.
 
 Given addresses are trusted. An address that the client has learnt, such as a member's own, may lead elsewhere from
-here. So it serves no request until it has shown the *mark* of a given one: a cluster id with a checksum of the name.
+here. So it serves no read or write until it has shown the *mark* of a given one: a cluster id with a checksum of
+the name.
 
 A node shows its mark on every response, and refuses a request that expects another. A node before 0.1.22 does neither,
 so the client asks for its status whenever it has opened a connection.
@@ -78,6 +79,11 @@ class KnownCluster:
     def is_foreign(self, endpoint: str) -> bool:
         latest = self._learnt.get(endpoint, Learnt()).latest
         return latest is not None and latest.mark != "" and not self.accepts(latest.mark)
+
+    def is_empty(self, endpoint: str) -> bool:
+        """Whether ``endpoint`` has last said that it belongs to no cluster."""
+        latest = self._learnt.get(endpoint, Learnt()).latest
+        return latest is not None and latest.mark == ""
 
     def is_unproven(self, endpoint: str) -> bool:
         return endpoint in self._learnt and not self.accepts(self._learnt[endpoint].proven)

@@ -23,6 +23,7 @@ GIVEN_SECONDS = 1.5
 """The same at a given address, which a call has usually tried in vain just before."""
 PROVE_AGAIN_SECONDS = 30.0
 STATUS_PATH = "/v1/status"
+GROUPS_PATH = "/v1/groups"
 
 Options = Callable[[str, bool], dict[str, Any]]
 """Returns aiohttp's options for a request to an endpoint, with or without the token."""
@@ -94,9 +95,16 @@ class Proofs:
                 break
             await asyncio.wait([proof := self._start(endpoint)])
             if (reason := NO_CLUSTER if proof.cancelled() else proof.result()) is not None:
-                return reason
+                # The request still names the empty mark, so a node that is in a cluster by now refuses it.
+                return None if reason == NO_CLUSTER and self._needs_no_cluster(request) else reason
         del request.headers[MARK_HEADER]
         return None
+
+    def _needs_no_cluster(self, request: aiohttp.ClientRequest) -> bool:
+        """A node may say that it is in no cluster. And it may list its groups: if there are several, and none is
+        ``default``, it shows a cluster only to a request that names one."""
+        path = request.url.path
+        return path == GROUPS_PATH or (path == STATUS_PATH and self.cluster.is_empty(_endpoint_of(request)))
 
     def check(self, response: aiohttp.ClientResponse) -> str | None:
         """Record the mark of a response. Returns why the response must not be used, or None.
@@ -108,7 +116,7 @@ class Proofs:
             self.cluster.heard(endpoint, None if mark is None else Shown(mark, checks=True))
         if mark is None and not response.ok:
             return None
-        return None if expected in (None, mark) else OTHER_CLUSTER if mark else NO_CLUSTER
+        return None if expected in (None, mark or "") else OTHER_CLUSTER if mark else NO_CLUSTER
 
     def prove_ahead(self, endpoints: Iterable[str]) -> None:
         """Begin the proofs that these addresses still lack. Only a proven address can show the way after a recovery."""
