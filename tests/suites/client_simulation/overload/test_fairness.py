@@ -7,6 +7,7 @@ import pytest
 from seeding import seeds
 
 from raftkit_core.runtime import fair_queue
+from raftkit_core.runtime.backlog import Backlog
 from raftkit_core.runtime.burst_window import BurstWindow
 from raftkit_core.runtime.fair_queue import FairQueue
 from raftkit_core.services.forward_window import ForwardWindow
@@ -76,6 +77,14 @@ def test_work_that_fits_in_the_order_of_its_arrival_also_fits_in_turns(seed):
 def test_modest_callers_are_served_in_the_other_cases(seed):
     case = OTHERS[seed % len(OTHERS)]
     assert violations(*case, seed) == {}, case
+
+
+@pytest.mark.thorough
+def test_a_bulk_load_is_limited_before_a_long_write_to_the_disk_has_ended(monkeypatch):
+    case = ("disk", "embedded", "bulk", 286485448)
+    assert violations(*case) == {}
+    monkeypatch.setattr(Backlog, "_limit_overdue_storing", lambda *_: None)
+    assert STARVES in violations(*case), "this seed no longer shows the case"
 
 
 @pytest.mark.thorough
