@@ -278,7 +278,21 @@ def test_a_context_fails_over_for_all_groups_but_not_to_another_cluster(stack, r
     start_group(stack, urls, "west", ["n2"], Path("theirs"), config=Config(cluster="other"))
     start_group(stack, urls, "south", ["n2"], Path("theirs"), config=Config(cluster="other"))
     ours = hosts[2][1].status().cluster_id
-    assert raftkit.json("status", endpoint=None)["data"]["groups"]["west"]["cluster_id"] == ours
+    groups = raftkit.json("status", "--timeout", "1", endpoint=None)["data"]["groups"]
+    assert groups["west"]["cluster_id"] == ours
+    assert "another cluster" in str(groups["south"])
+
+
+def test_a_group_that_the_endpoint_lacks_may_be_made_anew_on_another_host(stack, run):
+    urls = free_urls(3)
+    start_group(stack, urls, "east")
+    (former,) = start_group(stack, urls, "west", ["n2"])
+    run(f"context set prod -e {urls[0]}")
+    run("health", waits=True)
+    former.shutdown()
+    start_group(stack, urls, "west", ["n3"])
+    assert "group west: healthy" in run("health", waits=True).stdout
+    assert run("kv get name --group west").stdout == "west"
 
 
 @pytest.mark.process

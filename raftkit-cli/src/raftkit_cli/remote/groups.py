@@ -11,7 +11,7 @@ from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.exit_codes import exit_code_of
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
-from raftkit_cli.remote.client import GRACE_S, make_client, opened, run, with_client
+from raftkit_cli.remote.client import GRACE_S, make_client, remember_cluster, restore_group, run, with_client
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.status import GroupsStatus, MemberStatus
 from raftkit_core.errors import RaftError
@@ -119,15 +119,19 @@ async def each_group(
     async def one(group: str) -> T | RaftError | CliError:
         target = resolve(invocation)
         target.group = group
+        at_endpoints = [groups.by_address.get(_plain(address), []) for address in target.endpoints]
         try:
-            async with (
-                slots,
-                opened(make_client(invocation, target), target) as client,
-                asyncio.timeout(limit_s + GRACE_S),
-            ):
+            async with slots, make_client(invocation, target) as client:
                 hosts = sorted(groups.by_address, key=lambda address: group not in groups.by_address[address])
                 client.remember([*hosts, *(target.members or ())])
-                return await work(client)
+                # A group that the endpoints lack may have been made anew, and they could not confirm that.
+                if not all(at_endpoints):
+                    restore_group(client, target)
+                async with asyncio.timeout(limit_s + GRACE_S):
+                    result = await work(client)
+                if any(group in names for names in at_endpoints):
+                    await remember_cluster(client, target)
+                return result
         except TimeoutError:
             return CliError("TIMEOUT", f"no answer within {limit_s + GRACE_S:g} s")
         except (RaftError, CliError) as error:
