@@ -21,7 +21,15 @@ Releases = list[dict[str, str]]
 async def sizes(pace: Pace) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         releases = [{}, previous_release(Path(folder))]
-        return ratios([await _idle(releases, pace) | await _keys(releases, pace) for _ in range(pace.runs)])
+        turns = [await _idle_in_both_orders(releases, pace) | await _keys(releases, pace) for _ in range(pace.runs)]
+    return ratios(turns)
+
+
+async def _idle_in_both_orders(releases: Releases, pace: Pace) -> dict[str, float]:
+    """The groups that open first are older, so other periodic work falls into the measurement. With one order, a
+    release can cost a quarter more than itself."""
+    forward, backward = await _idle(releases, pace), await _idle(releases[::-1], pace)
+    return {what: (forward[what] / backward[what]) ** 0.5 for what in forward}
 
 
 async def _idle(releases: Releases, pace: Pace) -> dict[str, float]:
