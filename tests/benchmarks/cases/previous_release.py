@@ -29,8 +29,8 @@ from .operating import Unwaiting, shell_command
 if sys.platform != "win32":
     import resource
 
-COMMIT = "bfa5a5a0"
-VERSION = "0.1.21"
+COMMIT = "0eb67b50"
+VERSION = "0.1.22"
 PACKAGES = tuple(f"raftkit-{name}/src" for name in ("core", "sqlite", "http", "cli"))
 UNIT = f"times the CPU time of {VERSION}"
 PAIRS_MIN, PAIRS_MAX, STANDARD_ERROR = 4, 14, 0.02
