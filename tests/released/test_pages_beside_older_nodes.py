@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 from mixed_cluster import TODAY, Release, lead, start, started
-from old_version import releases_since
 from waiting import eventually
 
 from raftkit_core.errors import Unreachable
@@ -15,7 +14,7 @@ from raftkit_http.client.framed_queries import FramedQueries
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("version", releases_since("0.1.16"))
+@pytest.mark.parametrize("version", ["0.1.16", "0.1.17", "0.1.18", "0.1.19", "0.1.20", "0.1.21"])
 async def test_a_client_uses_frames_only_with_new_nodes_and_goes_on_at_an_old_one(old_python, tmp_path, monkeypatch):
     async def read(client):
         for _ in range(3):
