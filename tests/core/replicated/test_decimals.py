@@ -13,7 +13,7 @@ from pydantic import BaseModel
 
 from raftkit_core.replicated.encoding.annotations import with_model_unions
 from raftkit_core.replicated.encoding.datatypes import convert, decoder
-from raftkit_core.replicated.encoding.decimals import STEP_NUMBERS, plan_of, with_decimals
+from raftkit_core.replicated.encoding.decimals import STEP_CONTAINERS, STEP_NUMBERS, plan_of, with_decimals
 
 
 def read(kind, text):
@@ -97,6 +97,11 @@ def test_many_numbers_are_replaced_in_steps():
     holder = [[1.5] * (STEP_NUMBERS + 1)]
     steps = plan_of(list[Decimal]).steps(holder, json.dumps(holder[0]))
     assert [list(map(type, holder[0])).count(float) for _ in steps] == [1, 0]
+
+
+def test_many_containers_are_searched_in_steps_even_if_their_decimals_are_text():
+    holder = [[["19.90"]] * (3 * STEP_CONTAINERS)]
+    assert len(list(plan_of(list[list[Decimal]]).steps(holder, "not JSON"))) == 3
 
 
 def test_a_deeper_request_needs_no_further_plan(monkeypatch):
