@@ -9,6 +9,7 @@ import msgspec
 from raftkit_core import Replicated, command, query
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import machine_maker
+from raftkit_core.runtime import backlog, log_writer
 from raftkit_core.types.keys import KeyRange, Range
 
 CAPACITY = 20
@@ -85,6 +86,9 @@ class Apply:
     value = b"small"
     capacity = CAPACITY
 
+    def scale_limits(self, patch):
+        pass
+
     def narrow(self, cluster):
         for host in cluster.members:
             host.machine.write_seconds = 1 / self.capacity
@@ -103,7 +107,13 @@ class SlowFollowers(Apply):
 
 
 class Disk(Apply):
+    """Stands for the slowest disk that the manual supports, of 4 MB/s, with all sizes at a sixteenth."""
+
     value = LARGE_VALUE
+
+    def scale_limits(self, patch):
+        patch.setattr(log_writer, "MAX_BATCH_BYTES", log_writer.MAX_BATCH_BYTES // 16)
+        patch.setattr(backlog, "LIGHT_BYTES", backlog.LIGHT_BYTES // 16)
 
     def narrow(self, cluster):
         for host in cluster.members:
@@ -124,13 +134,15 @@ class DiskOfAClass(Disk):
     call = "store"
 
 
-class Link(Disk):
+class Link(Apply):
+    value = LARGE_VALUE
+
     def narrow(self, cluster):
         names = [host.name for host in cluster.members]
         cluster.loop.network.narrow(names, names, BYTES_PER_SECOND)
 
 
-class Uplink(Disk):
+class Uplink(Link):
     """Only the way from the followers to the leader is narrow."""
 
     def narrow(self, cluster):

@@ -14,7 +14,6 @@ from simulated_machine import simulated_machine
 
 from raftkit_core import Config
 from raftkit_core.errors import RaftError
-from raftkit_core.runtime import log_writer
 from raftkit_core.runtime.proposals import ClientWrites
 from raftkit_core.testing.virtual_time import OWNER
 from raftkit_http import Client
@@ -70,10 +69,7 @@ def run(bottleneck, way, pattern, seed=0):
         original(self, writes, now)
 
     with pytest.MonkeyPatch.context() as patch, logging_to(result.failures, False), simulated_machine(seed) as runner:
-        if pattern in ("tenfold", "waves") and bottleneck in ("disk", "class"):
-            # The disk stands for one of 4 MB/s, at a sixteenth of the size. A disk that needs over 2 s for a full batch
-            # counts as hanging, which a sudden flood would show before any limit exists.
-            patch.setattr(log_writer, "MAX_BATCH_BYTES", log_writer.MAX_BATCH_BYTES // 16)
+        BOTTLENECKS[bottleneck].scale_limits(patch)
         patch.setattr(ClientWrites, "append", append)
         runner.get_loop().ends_at = 600
         runner.run(_play(BOTTLENECKS[bottleneck], WAYS[way], result, seed))
