@@ -22,6 +22,7 @@ from raftkit_core.types.ids import is_node_id
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.schema import MAX_JSON_DEPTH, MAX_LIST_KEYS, MAX_SAFE_INT
 from raftkit_http.server.disconnects import release_frames
+from raftkit_http.server.headers import is_repeated
 
 T = TypeVar("T")
 
@@ -235,10 +236,10 @@ def one_header(request: web.Request, name: str) -> str | None:
 
     Raises: BadRequest if the header is given twice, because a proxy may have used the other value.
     """
-    values = request.headers.getall(name, ())
-    if len(values) > 1:
+    value = request.headers.get(name)
+    if value is not None and is_repeated(request, name):
         raise BadRequest(f"{name} is given twice", hint="send it once")
-    return values[0] if values else None
+    return value
 
 
 AnyRevision = Literal["*"]
