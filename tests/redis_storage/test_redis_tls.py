@@ -95,6 +95,22 @@ async def test_the_cas_of_the_system_are_trusted_only_without_ca(
 
 
 @pytest.mark.slow
+async def test_a_connection_that_has_not_got_our_context_is_refused(redis_server, store, tmp_path, monkeypatch):
+    """As if redis-py had renamed the method that passes the context."""
+    own, public = trustme.CA(), trustme.CA()
+    own.cert_pem.write_to_path(str(tmp_path / "own.pem"))
+    public.cert_pem.write_to_path(str(tmp_path / "public.pem"))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "public.pem"))
+    monkeypatch.delattr("raftkit_redis.link._TlsConnection._connection_arguments")
+    url = store.url(f"ca={tmp_path / 'own.pem'}").replace("redis://127.0.0.1", "rediss://localhost")
+    async with tls_proxy(redis_server.port, public, "localhost") as port:
+        monkeypatch.setattr(store, "url", lambda *_: url.replace(f":{store.port}/", f":{port}/"))
+        with pytest.raises(StorageError, match="does not use raftkit's TLS settings"):
+            async with store.opened():
+                pytest.fail("the connection was used")
+
+
+@pytest.mark.slow
 async def test_an_intermediate_ca_is_enough(redis_server, store, tmp_path, monkeypatch):
     ca = trustme.CA().create_child_ca()
     ca.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
