@@ -1,0 +1,52 @@
+"""The programs of ``deployments.py`` work. The newest release runs them too, which shows that they can fail."""
+
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import clean_commands
+import pytest
+from old_version import NEWEST
+
+pytestmark = [pytest.mark.released, pytest.mark.timeout(400)]
+
+needs_nginx = pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed")
+PROGRAMS = [
+    pytest.param("named proxies", marks=needs_nginx),
+    pytest.param("advertised proxies", marks=needs_nginx),
+    "development mode",
+    "slowing disk",
+]
+BROKEN = {
+    "0.1.22": {
+        "named proxies": "healthy: digests",
+        "advertised proxies": "h1 dead: get",
+        "development mode": "large body",
+        "slowing disk": "one node",
+    }
+}
+"""A step of each program that is known to fail on a release."""
+
+
+def failures(python, program, folder):
+    options = ("-X", "dev", "-W", "error") if program == "development mode" else ()
+    script = Path(__file__).with_name("deployments.py")
+    outcomes = json.loads(clean_commands.run(python, *options, script, program, folder, cwd=folder, seconds=380))
+    assert outcomes
+    return {step: outcome for step, outcome in outcomes.items() if outcome != "ok"}
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("version", [NEWEST])
+def test_every_step_works_today(version, program, tmp_path):
+    assert failures(sys.executable, program, tmp_path) == {}
+
+
+@pytest.mark.thorough(only="advertised")
+@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("version", [NEWEST])
+def test_the_newest_release_fails_only_where_that_is_known(version, old_python, program, tmp_path):
+    found = failures(old_python, program, tmp_path)
+    known = BROKEN.get(version, {}).get(program)
+    assert known in found if known else found == {}
