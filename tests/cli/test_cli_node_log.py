@@ -5,12 +5,13 @@ from __future__ import annotations
 import errno
 import io
 import json
+import logging
 from pathlib import Path
 
 import pytest
 
 from raftkit_cli.invocation.output import Output
-from raftkit_cli.node.log import NodeLog
+from raftkit_cli.node.log import NodeLog, _is_no_node_event
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
 from raftkit_core.types.metrics import RaftMetrics, ServerState
@@ -50,7 +51,8 @@ def test_a_non_member_and_a_parked_node_log_what_to_do(capsys: pytest.CaptureFix
     log.changed(RaftMetrics(id="n9", state=ServerState.LEARNER, membership=MEMBERS, needs_rejoin="another store"))
     told = capsys.readouterr().err
     assert "n9 members: {n1 n2} learners n3; n9 is not one of them\n" in told
-    assert "n9 parked, needs to rejoin: another store; at a node that has the data: raftkit member rejoin n9\n" in told
+    assert "n9 parked, needs to rejoin: another store; a program can remove it and add it again" in told
+    assert told.endswith("at a node that has the data: raftkit member rejoin n9\n")
 
 
 def test_an_emptied_node_with_join_advises_no_command(capsys: pytest.CaptureFixture[str]) -> None:
@@ -70,10 +72,16 @@ def test_a_node_that_moved_says_once_how_the_members_learn_of_it(capsys: pytest.
         log.address = address
         log.changed(seen)
         log.changed(seen)
-        moved = "the members call this node at http://127.0.0.1:7401, but it is at http://127.0.0.1:7409"
+        moved = "the members call n1 at http://127.0.0.1:7401, but it is at http://127.0.0.1:7409"
         text = capsys.readouterr().err
-        command = "if only n1 has moved, from any node: raftkit member rejoin n1 --url http://127.0.0.1:7409"
-        assert text.count(f"n1 {moved}; {command}\n") == told
+        assert text.count(f"n1 {moved}; if only n1 has moved") == told
+        assert text.count("from any node: raftkit member rejoin n1 --url http://127.0.0.1:7409\n") == told
+
+
+@pytest.mark.parametrize(("incident", "is_shown"), [("membership", False), ("election", True)])
+def test_a_cause_that_is_an_event_is_not_repeated_as_a_warning(incident, is_shown):
+    assert _is_no_node_event(logging.makeLogRecord({"incident": incident})) == is_shown
+    assert _is_no_node_event(logging.makeLogRecord({}))
 
 
 def test_writes_are_not_logged(capsys: pytest.CaptureFixture[str]) -> None:

@@ -90,7 +90,7 @@ async def test_nodes_that_are_all_empty_begin_no_second_cluster() -> None:
         await cluster.join("n1", "n2", "n3")
         await asyncio.sleep(9)
         assert all(raft.is_pristine and raft.cluster_id is None for raft in cluster.rafts.values())
-        assert cluster.raft("n1").joining.endswith("to bootstrap one: raftkit cluster init")
+        assert cluster.raft("n1").joining.endswith("raftkit cluster init --discover URL --expect N")
 
 
 async def test_three_new_nodes_behind_a_partition_wait_and_join_once_it_heals() -> None:
