@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import shutil
 
 import aiohttp
 import pytest
+from served_gateway import single_node
 
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.offline.seed import inspect
+from raftkit_core.testing.ports import free_urls
 from raftkit_http.api.openapi import path_of
 from raftkit_http.routes.table import routes
 from repository.docs.curl_session import PAGE, Example, examples, nodes, run, variables_in
@@ -56,3 +62,30 @@ def test_every_route_has_an_example() -> None:
         ):
             missing.append(f"{route.method} {route.path}")
     assert missing == []
+
+
+class SlowSnapshots(KvStateMachine):
+    new_in = KvStateMachine.new_in
+
+    def snapshot(self):
+        async def slowly(chunks):
+            await asyncio.sleep(0.5)
+            async for chunk in chunks:
+                yield chunk
+
+        return slowly(super().snapshot())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="curl or jq is not installed")
+async def test_the_example_downloads_the_snapshot_that_it_has_asked_for(tmp_path) -> None:
+    block = PAGE.read_text().partition("### Snapshots and events")[2].partition("$ curl 'http")[0]
+    commands = re.findall(r"(?m)^\$ (.*(?:\n    .*)*)", block)
+    (url,) = free_urls(1)
+    async with single_node(url, state_machine=SlowSnapshots) as raft:
+        for value in b"1", b"2":
+            written = await raft.kv_put("a", value)
+            script = "\n".join(commands).replace("http://127.0.0.1:7401", url)
+            shell = await asyncio.create_subprocess_exec("sh", "-ec", script, cwd=tmp_path)
+            assert await shell.wait() == 0
+            assert inspect(tmp_path / "n1.snapshot").meta.last_log_id.index >= written.revision
