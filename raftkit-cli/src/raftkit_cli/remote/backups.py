@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.shell_hints import is_about_ca
 from raftkit_cli.remote.cluster_status import PER_NODE_S, collect_status, find_outsiders
+from raftkit_cli.remote.member_address import Anonymous, MemberAddress
 from raftkit_cli.remote.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import ClusterStatus, split_sentence
@@ -58,6 +59,7 @@ class Backup:
     wait_s: float
     timeout_s: float
     warn: Callable[[str], None]
+    anonymous: Anonymous
     is_final: bool = False
     """Set this once bytes have gone where they cannot be taken back. No other node is then tried."""
 
@@ -100,7 +102,7 @@ class Backup:
         """Pass the snapshot of ``source`` to ``write``. Its last chunk is held back until all checks have passed, so
         that a failure never leaves a valid file."""
         check, held, began = SnapshotCheck(), b"", _now()
-        async with aclosing(self.client.read_snapshot(source.address)) as chunks:
+        async with source.reading() as chunks:
             async for chunk in chunks:
                 check.feed(chunk)
                 if held:
@@ -156,7 +158,7 @@ class Backup:
         return alarm
 
     async def _prepare(self, cluster: ClusterStatus, node: str, deadline: float) -> Source:
-        source = await locate(self.client, cluster, node, self.endpoints, self.timeout_s)
+        source = await locate(self.client, cluster, node, self.endpoints, self.timeout_s, self.anonymous)
         if self._alarm_about(cluster, source.status) is not None:
             await self._check_gives_state(source)
         if not self.is_stale:
@@ -216,7 +218,12 @@ class Backup:
 
 
 async def locate(
-    client: ClusterClient, cluster: ClusterStatus, node: str, endpoints: Sequence[str], timeout_s: float
+    client: ClusterClient,
+    cluster: ClusterStatus,
+    node: str,
+    endpoints: Sequence[str],
+    timeout_s: float,
+    anonymous: Anonymous,
 ) -> Source:
     """Find ``node`` at its advertised address or at one of ``endpoints``, such as the end of a tunnel.
 
@@ -230,7 +237,8 @@ async def locate(
     async def ask(address: str) -> Source | None:
         try:
             async with asyncio.timeout(timeout_s):
-                return await Source.at(client, address, node, cluster.asked.cluster_id)
+                member = MemberAddress(client, address, cluster.asked.group, anonymous)
+                return await Source.at(member, node, cluster.asked.cluster_id)
         except TimeoutError:
             errors[address] = Unreachable(f"{node} does not answer at {address}", outcome="not_applied")
         except RaftError as error:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_core.admin.client import ClusterClient
+from raftkit_cli.remote.member_address import MemberAddress
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import Unreachable
 
@@ -20,32 +21,37 @@ TRIGGER_SECONDS = 2.0
 class Source:
     """The node that a snapshot is taken from."""
 
-    def __init__(self, client: ClusterClient, status: NodeStatus, address: str) -> None:
-        self._client = client
+    def __init__(self, member: MemberAddress, status: NodeStatus) -> None:
+        self._member = member
         self._is_balanced = False
         """Whether other nodes have answered at the address too."""
         self.status = status
-        self.address = address
+        self.address = member.address
 
     @classmethod
-    async def at(cls, client: ClusterClient, address: str, node: str, cluster_id: str | None) -> Source:
-        """Return the member ``node`` of the cluster ``cluster_id``. Raises: Unreachable if it is not at ``address``."""
+    async def at(cls, member: MemberAddress, node: str, cluster_id: str | None) -> Source:
+        """Return the member ``node`` of the cluster ``cluster_id``. Raises: Unreachable if another answers."""
         for tries in range(TRIES):
-            status = await client.status_of(address)
+            status = await member.status()
             if (status.id, status.cluster_id) == (node, cluster_id):
-                source = cls(client, status, address)
+                source = cls(member, status)
                 source._is_balanced = tries > 0
                 return source
-        raise Unreachable(f"{node} is not the node that answers at {address}", outcome="not_applied")
+        raise Unreachable(f"{node} is not the node that answers at {member.address}", outcome="not_applied")
 
     async def refresh(self) -> None:
         await asyncio.sleep(SNAPSHOT_POLL_SECONDS)
-        again = await self.at(self._client, self.address, self.status.id, self.status.cluster_id)
+        again = await self.at(self._member, self.status.id, self.status.cluster_id)
         self.status, self._is_balanced = again.status, self._is_balanced or again._is_balanced
+
+    @asynccontextmanager
+    async def reading(self) -> AsyncIterator[AsyncIterator[bytes]]:
+        async with self._member.client() as client, aclosing(client.read_snapshot(self.address)) as chunks:
+            yield chunks
 
     async def verify_snapshot(self) -> None:
         """Begin a download. The node first verifies its snapshot, and replaces it if it is damaged."""
-        async with aclosing(self._client.read_snapshot(self.address)) as chunks:
+        async with self.reading() as chunks:
             await anext(chunks, None)
 
     async def build_snapshot(self, wait_s: float) -> None:
@@ -67,6 +73,7 @@ class Source:
                 raise CliError("TIMEOUT", message, hint="raftkit status")
             if asked_at is None or (self._is_balanced and now() - asked_at > TRIGGER_SECONDS):
                 for _ in range(len(self.status.members) if self._is_balanced else 1):
-                    await self._client.trigger_snapshot(self.address)
+                    async with self._member.client() as client:
+                        await client.trigger_snapshot(self.address)
                 asked_at = now()
             await self.refresh()
