@@ -13,7 +13,7 @@ from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import AccessDenied, ConfigError
 
-Anonymous = Callable[[str, str], ClusterClient]
+Anonymous = Callable[[str, str | None], ClusterClient]
 """Creates an unopened client without a token, for an address and a group."""
 
 
