@@ -199,7 +199,10 @@ class RedisOptions:
         else:
             context.load_verify_locations(cadata=certificates)
         if self.cert:
-            context.load_cert_chain(self.cert, self.key, password="")  # without one, OpenSSL might prompt
+            try:
+                load_own(context, Path(self.cert), Path(self.key) if self.key else None)
+            except ValueError as error:  # it was replaced a moment ago
+                raise ConnectionError(f"the certificates in {self.cert} cannot be used: {error}") from None
         return context
 
     def read_certificates(self) -> str | None:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 import ssl
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 
@@ -13,6 +17,8 @@ from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
 _BEGIN = re.compile(r"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----")
 _CERTIFICATE = re.compile(r"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----[^-]+-----END \1-----")
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]{1,40})-----")
+_PASTED_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]{1,40})-----(?:[\w+/=\s]|\\n)++-----END \1-----", re.ASCII)
+_PLAIN_BLOCK = re.compile(rb"^-----BEGIN [^-]+-----\r?\n(?:[\w+/=]+\r?\n)++-----END [^-]+-----\r?$", re.MULTILINE)
 _REVOCATION_LIST = "-----BEGIN X509 CRL-----"
 IGNORED_LIST = "has a revocation list, which is not enforced: revoked certificates are still accepted"
 IGNORED_LIST_HINT = "to shut out a stolen key, replace the CA"
@@ -44,10 +50,29 @@ def read_certificates(path: Path) -> str:
     return "".join(map(_in_lines, found))
 
 
+def read_pem(path: Path) -> bytes:
+    """The content of a file with certificates or a key, in the form that parsers expect. Raises: OSError, TooLarge."""
+    data = read_bytes(path)
+    return _repaired(data) or data
+
+
+def _repaired(data: bytes) -> bytes | None:
+    """The blocks of a file that was indented, joined without line ends, or saved with a byte order mark. None if the
+    file needs no repair, or has a block that cannot be repaired."""
+    try:
+        text = decode_text(data)
+    except ValueError:
+        return None
+    blocks = [match[0] for match in _PASTED_BLOCK.finditer(text)]
+    if len(blocks) != text.count("-----BEGIN") or len(blocks) == len(_PLAIN_BLOCK.findall(data)):
+        return None
+    return "".join(map(_in_lines, blocks)).encode()
+
+
 def _in_lines(block: str) -> str:
     """OpenSSL skips a block that has lost its line ends, as one that was pasted into a form has."""
     _, begin, body, end, _ = block.split("-----")
-    lines = re.findall(".{1,64}", "".join(body.split()))
+    lines = re.findall(".{1,64}", "".join(body.replace("\\n", " ").split()))
     return "\n".join([f"-----{begin}-----", *lines, f"-----{end}-----\n"])
 
 
@@ -71,16 +96,39 @@ def _warn_of_revocation_list(path: Path, text: str) -> None:
 
 
 def load_own(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
-    """Load this node's certificate into ``context``. Without ``key``, the key is in ``cert``.
+    """Load this node's certificate into ``context``. Without ``key``, the key is in ``cert``. Both files may be saved
+    in the ways that :func:`read_certificates` accepts.
 
     Raises: ValueError with the file and its problem.
     """
     # Read the files here first, because OpenSSL does not limit their size.
     files = [(cert, _content_of(cert)), (key or cert, _content_of(key or cert))]
+    repairs = [_repaired(data) for _, data in files]
     try:
-        context.load_cert_chain(cert, key, password=_no_password)
+        with _file_with(repairs[0], cert) as cert_file, _file_with(repairs[1], key or cert) as key_file:
+            context.load_cert_chain(cert_file, key_file, password=_no_password)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError; its text contains no secrets
-        raise ValueError(_why_unusable(*files) or _reason(error)) from None
+        if any(repairs):
+            with suppress(OSError, ValueError):  # what needed a repair may be something that OpenSSL skips
+                context.load_cert_chain(cert, key, password=_no_password)
+                return
+        cert_read, key_read = ((path, repair or data) for (path, data), repair in zip(files, repairs, strict=True))
+        raise ValueError(_why_unusable(cert_read, key_read) or _reason(error)) from None
+
+
+@contextmanager
+def _file_with(content: bytes | None, otherwise: Path) -> Iterator[Path]:
+    """``ssl`` loads a certificate and a key only from files. On Linux, the copy of a key never reaches a disk."""
+    if content is None:
+        yield otherwise
+    elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("pem"), "wb", buffering=0) as file:
+            file.write(content)
+            yield Path(f"/proc/self/fd/{file.fileno()}")
+    else:
+        with tempfile.TemporaryDirectory() as folder:
+            (path := Path(folder, "copy.pem")).write_bytes(content)
+            yield path
 
 
 def _content_of(path: Path) -> bytes:
@@ -96,6 +144,8 @@ def _no_password() -> str:
 
 
 def _reason(error: OSError | ValueError) -> str:
+    if "PEM lib" in str(error):
+        return "one of them is damaged between its lines BEGIN and END; openssl x509 and openssl pkey show which"
     known = {
         "KEY_VALUES_MISMATCH": "the key is that of another certificate",
         None: getattr(error, "strerror", None) or str(error),
