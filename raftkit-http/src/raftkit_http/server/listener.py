@@ -54,6 +54,8 @@ read, because the system reports progress only after a third of the buffer has b
 MESSAGE_DEADLINE = 20.0
 """Seconds from the first byte of a WebSocket message to its last, checked every ``SWEEP_INTERVAL``."""
 SWEEP_INTERVAL = 5.0
+REFUSAL_WARNING_SECONDS = 60.0
+"""A refused certificate is logged at most once in this time, whoever sends it."""
 GOODBYE_SECONDS = 0.25
 """A stopping node leaves a connection open for up to this long after its last message. A request that met a closed
 socket would reset the connection, and the client might not see that message."""
@@ -207,6 +209,7 @@ class Listener:
             total_max=total_max, per_address_max=per_address_max, surplus_max=surplus_max
         )
         self._arrivals = Arrivals()
+        self._warns_at = float("-inf")
         self._sockets: list[socket.socket] = []
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -389,6 +392,13 @@ class Listener:
                 return
             if not isinstance(error, OSError | TimeoutError):  # ssl.SSLError is an OSError
                 logger.error("a connection from %s could not be opened", accepted.host, exc_info=error)
+            elif isinstance(error, ssl.SSLCertVerificationError) and opening.get_loop().time() >= self._warns_at:
+                self._warns_at = opening.get_loop().time() + REFUSAL_WARNING_SECONDS
+                logger.warning(
+                    "a caller from %s was refused for its certificate (%s); a client needs none, so remove the"
+                    " certificate and key from its settings; a member needs a valid one from the CA",
+                    *(accepted.host, error.verify_message),
+                )
             else:
                 logger.debug("a connection from %s was not opened: %s", accepted.host, error)
         accepted.socket.close()
