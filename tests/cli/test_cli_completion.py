@@ -8,21 +8,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.shell_completion import BashComplete
+from click.shell_completion import BashComplete, get_completion_class
 
 from raftkit_cli import completion
 from raftkit_cli.invocation.options import Invocation
+from raftkit_cli.invocation.shells import register_shells
 from raftkit_cli.main import cli
 from raftkit_core.errors import Unreachable
 
 from .test_cli_local_state import make_folder
 
 
-def completed(raftkit: Any, *words: str) -> list[str]:
+def completed(raftkit: Any, *words: str, shell: Any = None) -> list[str]:
     """The completions of ``words``, of which the last is incomplete."""
     invocation = Invocation()
     invocation.plugins, invocation.endpoints = raftkit.plugins, ("fake://n1",)
-    shell = BashComplete(cli, {"obj": invocation}, "raftkit", "_RAFTKIT_COMPLETE")
+    register_shells()
+    shell = (shell or get_completion_class("zsh"))(cli, {"obj": invocation}, "raftkit", "_RAFTKIT_COMPLETE")
     return [item.value for item in shell.get_completions(list(words[:-1]), words[-1])]
 
 
@@ -41,6 +43,13 @@ def test_members_and_keys_of_the_cluster_are_completed(raftkit: Any) -> None:
     assert completed(raftkit, "leader", "transfer", "") == ["n1", "n2", "n3"]
     assert completed(raftkit, "member", "remove", "n3") == ["n3"]
     assert completed(raftkit, "snapshot", "create", "--node", "n") == ["n1", "n2", "n3"]
+
+
+def test_a_shell_for_which_nothing_is_quoted_gets_no_keys(raftkit: Any) -> None:
+    raftkit("kv", "put", "jobs/1;touch it", "x")
+    for shell in filter(None, [BashComplete, get_completion_class("powershell")]):
+        assert completed(raftkit, "kv", "get", "jo", shell=shell) == []
+        assert completed(raftkit, "member", "remove", "n3", shell=shell) == ["n3"]
 
 
 def test_a_cluster_that_does_not_answer_completes_nothing_and_says_nothing(raftkit: Any) -> None:

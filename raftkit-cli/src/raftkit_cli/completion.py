@@ -43,13 +43,15 @@ def members(ctx: click.Context, _param: click.Parameter, incomplete: str) -> lis
 
 def keys(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Keys that begin with the incomplete word. Those with control characters are left out, because the shell
-    would get them changed or split. So are those that would be taken for an option."""
+    would get them changed or split. So are those that would be taken for an option. A shell for which they are not
+    quoted gets none."""
+    from raftkit_cli.invocation.shells import has_quoting
 
     async def ask(client: ClusterClient) -> list[str]:
         found = await client.kv_list(incomplete, limit=KEYS_MAX, consistency="stale")
         return [item.key for item in found if item.key.isprintable() and (incomplete or item.key[:1] != "-")]
 
-    return _asked(ctx, ask)
+    return _asked(ctx, ask) if has_quoting.get() else []
 
 
 def methods(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextvars import ContextVar
 from itertools import pairwise
 
 from click.shell_completion import (
@@ -30,14 +31,20 @@ _SPECIAL_IN_QUOTES = re.compile(r"""['"\\$`!*?[(]""")
 """With the characters of patterns, which click's script would expand."""
 
 
+has_quoting = ContextVar("has_quoting", default=False)
+"""Whether one of these classes serves the shell. click also knows others, such as PowerShell, and quotes nothing."""
+
+
 class _WholeWords(ShellComplete):
     def get_completions(self, args: list[str], incomplete: str) -> list[CompletionItem]:
         """Of ``--option=value``, click returns only the value, and zsh would replace the whole word by it."""
         option = "".join(incomplete.partition("=")[:2]) if incomplete.startswith("-") and "=" in incomplete else ""
-        return [
-            CompletionItem(option + item.value, help=item.help) if item.type == "plain" else item
-            for item in super().get_completions(args, incomplete)
-        ]
+        token = has_quoting.set(True)
+        try:
+            found = super().get_completions(args, incomplete)
+        finally:
+            has_quoting.reset(token)
+        return [CompletionItem(option + item.value, help=item.help) if item.type == "plain" else item for item in found]
 
 
 class _Bash(_WholeWords, BashComplete):
