@@ -71,3 +71,25 @@ def test_a_client_only_file_is_valid_and_an_empty_file_is_reported(raftkit: Any,
     file.write_text("")
     assert "some.toml is empty" in raftkit.json("config", "check", "some.toml", code=9)["error"]["message"]
     assert raftkit.json("config", "check", "some.toml", "--id", "n1")["ok"]
+
+
+@pytest.mark.parametrize(
+    ("setting", "told"),
+    [
+        ('data_dir = "$HOME/data"', "[node] data_dir: $HOME is taken literally"),
+        ('data_dir = "/srv/${NODE}"', "[node] data_dir: ${NODE} is taken literally"),
+        ('data_dir = "~/data"', None),
+        ('data_dir = "share$/a$b"', None),
+    ],
+)
+def test_a_variable_in_a_path_gets_a_warning(raftkit: Any, setting: str, told: str | None) -> None:
+    Path("$FOLDER").mkdir()
+    Path("$FOLDER/n1.toml").write_text(NODE.replace('id = "n1"', f'id = "n1"\n{setting}').replace("c4nary", "$ECRET"))
+    warnings = raftkit.json("config", "check", "$FOLDER/n1.toml")["data"]["warnings"]
+    assert [each.partition(",")[0] for each in warnings] == [told] * bool(told)
+
+
+def test_a_file_that_is_missing_because_of_a_variable_says_so(raftkit: Any, file: Path) -> None:
+    security = '[security]\nca = "$HOME/ca.pem"\ncert = "n1.pem"\nkey = "n1.key"\ninsecure = true\n'
+    file.write_text(NODE.replace("http:", "https:") + security)
+    assert "$HOME is taken literally" in raftkit.json("config", "check", "some.toml", code=9)["error"]["message"]
