@@ -15,7 +15,8 @@ from raftkit_http import SyncClient
 
 
 @pytest.mark.slow
-def test_status_shows_the_longest_wait_queues_first_within_80_columns(raftkit: Any) -> None:
+def test_status_shows_the_longest_wait_queues_first_within_80_columns(raftkit: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("raftkit_cli.invocation.output.is_terminal", lambda stream: True)
     (url,) = free_urls(1)
     with open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft:
         assert "HELD BY" not in raftkit("status", endpoint=url).stdout

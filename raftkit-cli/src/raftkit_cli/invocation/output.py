@@ -234,11 +234,11 @@ def wrapped(text: str, stream: TextIO, indent: int = 0) -> str:
 
 def plain_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Format a table, with two spaces between columns."""
-    widths = _widths(headers, rows)
+    widths = _widths(headers[:-1], [row[:-1] for row in rows])
     lines = []
-    for row in (headers, *rows):
-        cells = (cell + " " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True))
-        lines.append(_GAP.join(cells).rstrip())
+    for *first, last in (headers, *rows):
+        start = "".join(cell + " " * (width - _width(cell)) + _GAP for cell, width in zip(first, widths, strict=True))
+        lines.append(start + last if last else start.rstrip())
     return lines
 
 
@@ -259,7 +259,9 @@ def _width(cell: str) -> int:
 
 
 def shortened(text: str, width: int) -> str:
-    """``text`` within ``width`` columns. The middle is left out, because names often differ at their end."""
+    """``text``; for a terminal within ``width`` columns. The middle is left out, because names differ at their end."""
+    if not is_terminal(sys.stdout):
+        return text
     short, kept = text, min(len(text), width)
     while _width(short) > width:
         kept -= 1
@@ -274,6 +276,14 @@ def cut(text: str, width: int) -> str:
         kept -= 1
         short = f"{text[: max(kept, 0)]}…"
     return short
+
+
+def one_line(value: bytes, width: int) -> str:
+    """A value as printable text on one line; for a terminal within ``width`` columns."""
+    if not is_terminal(sys.stdout):
+        return printable(value.decode("utf-8", "backslashreplace"))
+    # A character has at most four bytes, so the rest of a long value cannot be shown.
+    return cut(printable(value[: 8 * width].decode("utf-8", "backslashreplace")), width)
 
 
 def beside(name: str, text: str, indent: int) -> str:

@@ -28,6 +28,7 @@ CHUNK_CHARACTERS = 64 * 1024
 _ETCD_START = re.compile(r'\s*\{\s*"(header|kvs|count|more)"\s*:')
 _LIST_START = re.compile(r'\s*\{\s*"schema"\s*:\s*"raftkit\.kv\.list/1"')
 _ERROR_START = re.compile(r'\s*\{\s*"schema"\s*:\s*"raftkit\.[^"]*"\s*,\s*"ok"\s*:\s*false')
+_CONSUL_START = re.compile(r'\s*\[?\s*\{\s*"key"\s*:\s*"(?:[^"\\]|\\.)*"\s*,\s*"flags"\s*:')
 _BLANKS = re.compile(r"[\s\ufeff]*")
 
 
@@ -47,6 +48,10 @@ class BadItem(ValueError):
 
 class NoValues(BadItem):
     """A file lists keys without their values."""
+
+
+class FromConsul(BadItem):
+    """A file of ``consul kv export``. Its ``value`` is base64, and would be stored as that text."""
 
 
 class _Line(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -93,6 +98,8 @@ def read_items(text: TextIO, *, empty_values: bool = False) -> Iterator[Item]:
     start = source.ahead()
     if _ERROR_START.match(start):
         raise BadItem(f"line {source.line_number} is an error message: the command that wrote it has failed")
+    if _CONSUL_START.match(start):
+        raise FromConsul(f"line {source.line_number}: this is from consul kv export, whose values are base64")
     read = _etcd_items if _ETCD_START.match(start) else _listed_items if _LIST_START.match(start) else _line_items
     yield from read(source, empty_values)
 
