@@ -14,13 +14,12 @@ from typing import TYPE_CHECKING, Any
 from raftkit_core.admin.tokens import changing
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.durable_files import write_durably, write_for_same_readers
-from raftkit_core.util.pem import load_own
-from raftkit_core.util.text_files import read_text
+from raftkit_core.util.pem import load_own, read_pem
 from raftkit_core.util.upgrade_hints import ENVIRONMENT
 
 if TYPE_CHECKING:
     from cryptography import x509
-    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
 
 CA_DAYS = 3650
 NODE_DAYS = 824
@@ -48,14 +47,14 @@ def _ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 class Authority:
     """A CA that signs certificates for nodes. Keep its key off the nodes: with it anyone can add a peer."""
 
-    def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+    def __init__(self, certificate: x509.Certificate, key: CertificateIssuerPrivateKeyTypes) -> None:
         self._certificate = certificate
         self._key = key
 
     @classmethod
     def in_folder(cls, folder: Path) -> tuple[Authority, bool]:
         """Load the CA in ``folder``, or create it. Also returns whether it was created. Raises: ConfigError."""
-        x509, ec, serialization, _ = _cryptography()
+        x509, ec, _, _ = _cryptography()
         cert_file, key_file = folder / "ca.pem", folder / "ca.key"
         unfinished = folder / ".ca.pem.new"
         if unfinished.exists() and key_file.exists() and not cert_file.exists():
@@ -67,24 +66,13 @@ class Authority:
                 hint="put it back, or name another folder: --out FOLDER",
             )
         if cert_file.exists():
-            try:
-                certificate = x509.load_pem_x509_certificate(read_text(cert_file).encode())
-                key = serialization.load_pem_private_key(read_text(key_file).encode(), None)
-            except (OSError, ValueError, TypeError) as error:
-                raise ConfigError(
-                    f"the CA in {folder} cannot be read: {type(error).__name__}", hint=_OTHER_CA
-                ) from None
-            form = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
-            is_its_key = key.public_key().public_bytes(*form) == certificate.public_key().public_bytes(*form)
-            if not isinstance(key, ec.EllipticCurvePrivateKey) or not is_its_key:
-                raise ConfigError(f"{key_file} is not the key of {cert_file}", hint=_OTHER_CA)
-            return cls(certificate, key), False
+            return cls(*_read_authority(cert_file, key_file)), False
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, _CA_NAME)])
         builder = _builder(name, name, key, CA_DAYS).add_extension(
             x509.BasicConstraints(ca=True, path_length=0), critical=True
         )
-        certificate = _signed(builder, key, key, ca=True)
+        certificate = _signed(builder, key, key, None)
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         _write(unfinished, certificate)  # a ca.pem without its key would pass for the user's own CA
         _write_key(key_file, key)
@@ -121,10 +109,33 @@ class Authority:
                 critical=False,
             )
         )
-        certificate = _signed(builder, key, self._key, ca=False)
+        certificate = _signed(builder, key, self._key, self._certificate)
         _write_key(key_file, key)
         _write(cert_file, certificate)
         return cert_file, key_file
+
+
+def _read_authority(cert_file: Path, key_file: Path) -> tuple[Any, Any]:
+    """Return the certificate and the key of a CA. Raises: ConfigError."""
+    x509, _, serialization, _ = _cryptography()
+    from cryptography.exceptions import UnsupportedAlgorithm
+
+    path = cert_file
+    try:
+        certificate = x509.load_pem_x509_certificate(read_pem(path))
+        key = serialization.load_pem_private_key(read_pem(path := key_file), None)
+    except TypeError:
+        raise ConfigError(
+            f"the CA in {path.parent} cannot be read: {path} is encrypted",
+            hint="openssl pkey decrypts it; or move it away, and let that CA issue the nodes' certificates",
+        ) from None
+    except (OSError, ValueError, UnsupportedAlgorithm) as error:
+        reason = getattr(error, "strerror", None) or f"it has no usable {'key' if path is key_file else 'certificate'}"
+        raise ConfigError(f"the CA in {path.parent} cannot be read: {path}: {reason}", hint=_OTHER_CA) from None
+    form = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+    if key.public_key().public_bytes(*form) != certificate.public_key().public_bytes(*form):
+        raise ConfigError(f"{key_file} is not the key of {cert_file}", hint=_OTHER_CA)
+    return certificate, key
 
 
 @contextmanager
@@ -191,7 +202,7 @@ def describe(path: Path) -> dict[str, Any]:
     """The content of a certificate, without its key. Raises: ConfigError."""
     x509, *_ = _cryptography()
     try:
-        certificate = x509.load_pem_x509_certificate(read_text(path).encode())
+        certificate = x509.load_pem_x509_certificate(read_pem(path))
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or "no certificate in PEM"
         raise ConfigError(
@@ -241,8 +252,16 @@ def _builder(subject: Any, issuer: Any, key: Any, days: int) -> Any:
     )
 
 
-def _signed(builder: Any, key: Any, signer: Any, *, ca: bool) -> Any:
+def _signed(builder: Any, key: Any, signer: Any, issuer: Any) -> Any:
+    """``issuer`` is the certificate of ``signer``, or None for a new CA."""
     x509, _, _, hashes = _cryptography()
+    from cryptography.hazmat.primitives.asymmetric import ed448, ed25519
+
+    ca = issuer is None
+    # OpenSSL finds the issuer by the id in its certificate, which other tools compute in other ways.
+    ids = [each.value for each in getattr(issuer, "extensions", ()) if type(each.value) is x509.SubjectKeyIdentifier]
+    issuer_id = ids[0] if ids else x509.SubjectKeyIdentifier.from_public_key(signer.public_key())
+    has_own_hash = isinstance(signer, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
     usage = x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=ca,
@@ -257,8 +276,8 @@ def _signed(builder: Any, key: Any, signer: Any, *, ca: bool) -> Any:
     return (
         builder.add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
-        .sign(signer, hashes.SHA256())
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer_id), critical=False)
+        .sign(signer, None if has_own_hash else hashes.SHA256())
     )
 
 
