@@ -2,7 +2,8 @@
 
     python join_route.py ID RAFT_URL PORT ROUTE...
 
-Each node serves /join at PORT, and calls the ROUTEs of all nodes at each start. n1 bootstraps the cluster.
+Each node serves /join at PORT, and calls the ROUTEs of all nodes at each start. n1 bootstraps the cluster, once
+all of them have said that they have none.
 """
 
 import asyncio
@@ -39,7 +40,7 @@ def application(raft: Raft) -> web.Application:
         asked = await request.json()
         try:
             await admit(raft, asked["id"], Node(asked["peer"]), asked["store_id"])
-        except RaftError as error:  # as on a follower; the caller tries again
+        except RaftError as error:  # such as ForwardToLeader; the caller tries again
             return web.Response(status=503, text=error.message)
         return web.Response()
 
@@ -52,14 +53,14 @@ async def enter(raft: Raft, url: str, routes: list[str]) -> None:
     me = {"id": raft.id, "peer": url, "store_id": raft.store_id}
     async with aiohttp.ClientSession() as http:
         while True:
-            statuses = set()
+            statuses = []
             for route in routes:
                 with suppress(aiohttp.ClientError, TimeoutError):
                     async with http.post(route, json=me) as response:
-                        statuses.add(response.status)
+                        statuses.append(response.status)
             if 200 in statuses:
                 return
-            if raft.id == "n1" and raft.is_pristine and statuses <= {404}:
+            if raft.id == "n1" and raft.is_pristine and statuses == [404] * len(routes):
                 with suppress(RaftError):  # NeedsRejoin: its cluster has called it
                     await raft.initialize([raft.id])
             await asyncio.sleep(0.5)

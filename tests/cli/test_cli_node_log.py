@@ -51,7 +51,7 @@ def test_a_non_member_and_a_parked_node_log_what_to_do(capsys: pytest.CaptureFix
     log.changed(RaftMetrics(id="n9", state=ServerState.LEARNER, membership=MEMBERS, needs_rejoin="another store"))
     told = capsys.readouterr().err
     assert "n9 members: {n1 n2} learners n3; n9 is not one of them\n" in told
-    assert "n9 parked, needs to rejoin: another store; a program can remove it and add it again" in told
+    assert "n9 parked, needs to rejoin: another store; a program can remove it, add it and promote it" in told
     assert told.endswith("at a node that has the data: raftkit member rejoin n9\n")
 
 

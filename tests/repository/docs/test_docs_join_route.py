@@ -66,12 +66,11 @@ async def test_first_start_restart_wiped_nodes_and_a_changed_address(tmp_path):
         )
 
     with Nodes(tmp_path) as nodes:
-        await nodes.start("n1")
+        await asyncio.gather(*map(nodes.start, NAMES))
         async with Client(list(nodes.urls.values()), timeout=30, retry_writes=True) as client:
             first = (await client.status()).cluster_id
             writers = Writers(lambda key: client.kv_put(key, b"v"), at_least=100)
             writing = asyncio.ensure_future(writers.run(0))
-            await asyncio.gather(nodes.start("n2"), nodes.start("n3"))
             await eventually(is_whole)
             for name, change in ("n2", None), ("n3", nodes.wipe), ("n1", nodes.wipe), ("n2", nodes.move):
                 await nodes.stop(name)
@@ -84,4 +83,11 @@ async def test_first_start_restart_wiped_nodes_and_a_changed_address(tmp_path):
             writers.may_stop.set()
             await writing
             assert writers.errors == []
+
+            await asyncio.gather(*map(nodes.stop, NAMES))
+            nodes.wipe("n1")
+            alone = asyncio.ensure_future(nodes.start("n1"))
+            await asyncio.sleep(3)  # nobody can tell it of its cluster
+            await asyncio.gather(alone, nodes.start("n2"), nodes.start("n3"))
+            await eventually(is_whole)
             assert {each.key for each in await client.kv_list("w", limit=100_000)} == writers.written.keys()

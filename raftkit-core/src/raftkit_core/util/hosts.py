@@ -14,9 +14,8 @@ def is_loopback(host: str | None) -> bool:
 
 
 def is_on_this_machine(address: str) -> bool:
-    """Whether the URL ``address`` has a loopback host, or none, as that of the memory network."""
+    """Whether the URL ``address`` has a loopback host, or is one of the memory network."""
     try:
-        host = urlsplit(address).hostname
+        return address.startswith("memory:") or is_loopback(urlsplit(address).hostname)
     except ValueError:
         return False
-    return host is None or is_loopback(host)
