@@ -17,7 +17,9 @@ from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
 _BEGIN = re.compile(r"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----")
 _CERTIFICATE = re.compile(r"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----[^-]+-----END \1-----")
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]{1,40})-----")
-_PASTED_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]{1,40})-----(?:[\w+/=\s]|\\n)++-----END \1-----", re.ASCII)
+_PASTED_BLOCK = re.compile(
+    r"(?<!#)(?<!# )-----BEGIN ([A-Z0-9 #]{1,40})-----(?:[\w+/=\s]|\\n)++-----END \1-----", re.ASCII
+)
 _PLAIN_BLOCK = re.compile(rb"^-----BEGIN [^-]+-----\r?\n(?:[\w+/=]+\r?\n)++-----END [^-]+-----\r?$", re.MULTILINE)
 _REVOCATION_LIST = "-----BEGIN X509 CRL-----"
 IGNORED_LIST = "has a revocation list, which is not enforced: revoked certificates are still accepted"
@@ -69,6 +71,11 @@ def _repaired(data: bytes) -> bytes | None:
     return "".join(map(_in_lines, blocks)).encode()
 
 
+def _has_plain_block_after_another(data: bytes) -> bool:
+    plain = _PLAIN_BLOCK.search(data)
+    return plain is not None and b"-----BEGIN" in data[: plain.start()]
+
+
 def _in_lines(block: str) -> str:
     """OpenSSL skips a block that has lost its line ends, as one that was pasted into a form has."""
     _, begin, body, end, _ = block.split("-----")
@@ -104,6 +111,9 @@ def load_own(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
     # Read the files here first, because OpenSSL does not limit their size.
     files = [(cert, _content_of(cert)), (key or cert, _content_of(key or cert))]
     repairs = [_repaired(data) for _, data in files]
+    if repairs[0] is not None and _has_plain_block_after_another(files[0][1]):
+        with suppress(OSError, ValueError):  # OpenSSL skips the first block, which may be a former certificate
+            return context.load_cert_chain(cert, key, password=_no_password)
     try:
         with _file_with(repairs[0], cert) as cert_file, _file_with(repairs[1], key or cert) as key_file:
             context.load_cert_chain(cert_file, key_file, password=_no_password)
