@@ -78,6 +78,7 @@ def test_a_client_only_file_is_valid_and_an_empty_file_is_reported(raftkit: Any,
     [
         ('data_dir = "$HOME/data"', "[node] data_dir: $HOME is taken literally"),
         ('data_dir = "/srv/${NODE}"', "[node] data_dir: ${NODE} is taken literally"),
+        ('data_dir = "/srv/raftkit_$USER"', "[node] data_dir: $USER is taken literally"),
         ('data_dir = "~/data"', None),
         ('data_dir = "share$/a$b"', None),
     ],

@@ -54,17 +54,30 @@ def test_three_nodes_and_a_client_run_with_certificates_of_an_existing_ca(raftki
     assert asyncio.run(write()) > 0
 
 
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+@pytest.mark.parametrize(("kind", "code"), [("rsa:2048", 0), ("rsa-pss", 9)])
+def test_an_unusual_ca_signs_or_is_refused_by_name(raftkit, kind, code):
+    Path("certs").mkdir()
+    making = f"openssl req -x509 -newkey {kind} -nodes -subj /CN=own -keyout certs/ca.key -out certs/ca.pem -addext"
+    unreadable = "nameConstraints=excluded;IP:192.168.1.1/255.255.255.0"  # for the package cryptography
+    subprocess.run([*making.split(), unreadable], check=True, capture_output=True)
+    done = raftkit("certs", "dev", "n1", endpoint=None)
+    assert (done.exit_code, "RSA-PSS" in done.stderr) == (code, bool(code))
+    if not code:
+        subprocess.run(["openssl", "verify", "-CAfile", "certs/ca.pem", "certs/n1.pem"], check=True)
+
+
 class Nodes(ExitStack):
-    def __init__(self):
+    def __init__(self, names=NAMES):
         super().__init__()
-        self.ports = dict(zip(NAMES, free_ports(3), strict=True))
+        self.ports = dict(zip(names, free_ports(len(names)), strict=True))
         self.running = {}
 
     def url(self, name, scheme):
         return f"{scheme}://127.0.0.1:{self.ports[name]}"
 
     def start(self, name, scheme):
-        members = ", ".join(f'{each} = "{self.url(each, scheme)}"' for each in NAMES)
+        members = ", ".join(f'{each} = "{self.url(each, scheme)}"' for each in self.ports)
         files = f'ca = "certs/ca.pem"\ncert = "certs/{name}.pem"\nkey = "certs/{name}.key"\ntokens = "tokens"\n'
         Path(f"{name}.toml").write_text(
             f'[node]\nid = "{name}"\ndata_dir = "{name}"\n[network]\nurl = "{self.url(name, scheme)}"\n'
@@ -90,7 +103,7 @@ def soon(condition):
 def test_a_cluster_with_data_turns_on_tls_as_the_manual_says(raftkit):
     section = PAGE.read_text().partition("## Turn on TLS")[2].partition("\n## ")[0]
     for command in re.findall(r"\$ raftkit (.*)", section):
-        raftkit.json(*shlex.split(command), endpoint=None)
+        raftkit.json(*shlex.split(re.sub(r"10\.0\.0\.\d", "127.0.0.1", command)), endpoint=None)
     access = ("--cacert", "certs/ca.pem", "--token-file", "ops.token")
     with Nodes() as nodes:
         plain, secured = nodes.url("n1", "http"), nodes.url("n1", "https")
@@ -124,3 +137,19 @@ def test_a_cluster_with_data_turns_on_tls_as_the_manual_says(raftkit):
             done = raftkit("member", "rejoin", "n3", "--url", elsewhere, "--yes", *access, endpoint=secured)
             assert "keep its data" in done.stderr
             assert "raftkit certs dev ID --host" in done.stderr
+
+
+def test_a_single_node_turns_on_tls(raftkit):
+    raftkit.json("certs", "dev", "n1", endpoint=None)
+    raftkit.json("token", "new", "ops", "--role", "admin", endpoint=None)
+    access = ("--cacert", "certs/ca.pem", "--token-file", "ops.token")
+    with Nodes(["n1"]) as nodes:
+        plain, secured = nodes.url("n1", "http"), nodes.url("n1", "https")
+        nodes.start("n1", "http")
+        soon(lambda: raftkit("kv", "put", "a", "1", endpoint=plain).exit_code == 0)
+        nodes.stop("n1")
+        nodes.start("n1", "https")
+        soon(lambda: raftkit("kv", "get", "a", *access, endpoint=secured).exit_code == 0)
+        soon(lambda: f"raftkit member rejoin n1 --url {secured}" in Path("n1.log").read_text())
+        raftkit.json("member", "rejoin", "n1", "--url", secured, "--yes", *access, endpoint=secured)
+        assert secured in raftkit("member", "list", *access, endpoint=secured).stdout

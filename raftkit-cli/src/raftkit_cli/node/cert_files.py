@@ -7,7 +7,7 @@ import ipaddress
 import re
 import ssl
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -135,6 +135,8 @@ def _read_authority(cert_file: Path, key_file: Path) -> tuple[Any, Any]:
     form = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     if key.public_key().public_bytes(*form) != certificate.public_key().public_bytes(*form):
         raise ConfigError(f"{key_file} is not the key of {cert_file}", hint=_OTHER_CA)
+    if getattr(certificate, "public_key_algorithm_oid", None) == x509.SignatureAlgorithmOID.RSASSA_PSS:
+        raise ConfigError(f"{key_file} is an RSA-PSS key, with which raftkit cannot sign", hint=_OTHER_CA)
     return certificate, key
 
 
@@ -259,8 +261,9 @@ def _signed(builder: Any, key: Any, signer: Any, issuer: Any) -> Any:
 
     ca = issuer is None
     # OpenSSL finds the issuer by the id in its certificate, which other tools compute in other ways.
-    ids = [each.value for each in getattr(issuer, "extensions", ()) if type(each.value) is x509.SubjectKeyIdentifier]
-    issuer_id = ids[0] if ids else x509.SubjectKeyIdentifier.from_public_key(signer.public_key())
+    issuer_id = x509.SubjectKeyIdentifier.from_public_key(signer.public_key())
+    with suppress(ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        issuer_id = issuer_id if ca else issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     has_own_hash = isinstance(signer, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
     usage = x509.KeyUsage(
         digital_signature=True,
