@@ -10,7 +10,7 @@ import io
 import os
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import IO, Any, Final, TextIO
 
 import click
@@ -178,16 +178,20 @@ class Output:
         ):
             self.line(text)
 
-    def named_rows(self, headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-        """Print a table whose first column has names, which must stay whole, and whose last column may be cut.
+    def named_rows(self, headers: Sequence[str], starts: Sequence[Sequence[str]], values: Iterable[str]) -> None:
+        """Print a table whose first column has names, which must stay whole, and whose last has ``values``.
 
         On a terminal, a name that is too long for its column gets a line of its own, and the rest of its row follows.
         """
         if not is_terminal(sys.stdout):
-            self.table(headers, rows)
+            header, *lines = plain_table(headers, [[*start, " "] for start in starts])
+            self.line(header)
+            for line, value in zip(lines, values, strict=True):  # one by one, because whole values may be large
+                self.line(line[:-1] + value if value else line.rstrip())
             return
         from shutil import get_terminal_size
 
+        rows = [[*start, value] for start, value in zip(starts, values, strict=True)]
         _, *middle, last = _widths(headers, rows)
         left = get_terminal_size().columns - sum(middle) - len(_GAP) * (len(headers) - 1)
         longest = max(left - min(last, left // 3), len(headers[0]))
@@ -304,7 +308,9 @@ def printable(text: str, keep: str = "") -> str:
     ``keep`` stay."""
     if text.isprintable():
         return text
-    return "".join(each if each.isprintable() or each in keep else repr(each)[1:-1] for each in text)
+    return text.translate(
+        {ord(each): each if each.isprintable() or each in keep else repr(each)[1:-1] for each in set(text)}
+    )
 
 
 def printable_lines(text: str) -> str:
