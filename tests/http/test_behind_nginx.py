@@ -120,6 +120,13 @@ async def test_a_rolling_restart_behind_nginx_is_not_seen_by_clients_pages_and_w
     ):
         source = EventSource(http, f"{url}/v1/watch?prefix=w&from_revision=1")
         watching = asyncio.ensure_future(source.run())
+        followed = [[] for _ in range(40)]  # the last ones are channels
+
+        async def follow(keys):
+            async for event in client.watch("w", 1):
+                keys.append(event.key)
+
+        following = asyncio.gather(*map(follow, followed))
 
         async def put(key: str) -> Any:
             return await session.kv_put(key, b"v")
@@ -138,11 +145,15 @@ async def test_a_rolling_restart_behind_nginx_is_not_seen_by_clients_pages_and_w
         await asyncio.gather(*writing)
         assert writers.errors == []
         async with asyncio.timeout(30):
-            while len(source.keys) < len(writers.written):
+            while min(map(len, [source.keys, *followed])) < len(writers.written):
                 assert not watching.done(), watching.exception()
+                assert not following.done(), following.exception()
                 await asyncio.sleep(0.05)
         watching.cancel()
-        await asyncio.wait([watching])
+        following.cancel()
+        await asyncio.gather(watching, following, return_exceptions=True)
+        assert followed == [source.keys] * len(followed)
         assert sorted(source.keys) == sorted(writers.written), "each once"
         assert source.streams > 1
     assert '"GET /v1/ws HTTP/1.1" 101' in (tmp_path / "requests.log").read_text()
+    assert '"GET /v1/ws?version=3 HTTP/1.1" 101' in (tmp_path / "requests.log").read_text()

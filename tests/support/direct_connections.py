@@ -32,12 +32,12 @@ class DirectFraming:
 
 
 @asynccontextmanager
-async def direct_connection(url, headers=None, tls=None):
+async def direct_connection(url, headers=None, tls=None, version=2):
     address = URL(url)
     reader, writer = await asyncio.open_connection(address.host, address.port, ssl=tls)
     try:
         lines = "".join(f"{name}: {value}\r\n" for name, value in (HANDSHAKE | (headers or {})).items())
-        writer.write(f"GET /v1/ws?version=2 HTTP/1.1\r\nHost: {address.host}\r\n{lines}\r\n".encode())
+        writer.write(f"GET /v1/ws?version={version} HTTP/1.1\r\nHost: {address.host}\r\n{lines}\r\n".encode())
         head = await reader.readuntil(b"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 101 "), head
         assert b"\r\nRaftkit-Frames: 1\r\n" in head

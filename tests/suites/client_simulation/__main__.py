@@ -37,6 +37,7 @@ def main():
     parser.add_argument("--leader", action="store_true", help="use the recommended set-up for all seeds, not half")
     parser.add_argument("--long-leases", action="store_true", help="run only leases of minutes, with few calls")
     parser.add_argument("--retry-writes", action="store_true", help="give all clients retry_writes, not half")
+    parser.add_argument("--channels", action="store_true", help="put all watches on channels in all seeds, not half")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--ci", action="store_true", help="also find each planted fault")
     mode.add_argument("--plant", choices=PLANTED, help="run the seeds with this fault")
@@ -62,6 +63,7 @@ def run_seeds(pool, options):
             command = f"uv run python tests/suites/client_simulation --first {report.seed} --count 1"
             command += f" --plant {options.plant}" if options.plant else " --leader" * options.leader
             command += " --retry-writes" * options.retry_writes + " --long-leases" * options.long_leases
+            command += " --channels" * options.channels
             print(f"{report}\n  repeat it: {command}", flush=True)
     for label, count in sorted(totals.items()):
         print(f"{count:>10,} {label}")
@@ -74,7 +76,7 @@ def run_seed(options, seed):
         return run_planted(options.plant, seed, is_verbose=options.verbose)
     plan = (LeasePlan if options.long_leases else LeaderPlan if options.leader else plan_of)(seed)
     plan.retrying_share = 1.0 if options.retry_writes else 0.5
-    return run(plan, is_verbose=options.verbose)
+    return run(plan, is_verbose=options.verbose, on_channels=options.channels or seed // 4 % 2 == 1)
 
 
 def record(pool, name, first):

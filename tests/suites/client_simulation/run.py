@@ -9,11 +9,13 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from random import Random
+from unittest.mock import patch
 
 from simulated_machine import simulated_machine
 
 from raftkit_core.testing.virtual_time import OWNER, VirtualDeadlock
 from raftkit_http import Client
+from raftkit_http.client import channels
 from suites.client_simulation import operations
 from suites.client_simulation.cluster import spawn
 from suites.client_simulation.etcd_client import EtcdClient
@@ -22,6 +24,7 @@ from suites.client_simulation.rules import Violation, all_rules
 from suites.client_simulation.rules.availability import SETTLING_SECONDS
 from suites.client_simulation.segment_disk import segment_folder
 from suites.client_simulation.workloads.ledger import audit
+from suites.client_simulation.workloads.watches import watch_an_area, watch_several_areas
 from suites.client_simulation.world import User, World
 
 PROVOKED = re.compile("MAX_TIMER_BYTES|MAX_DELAY_MS")
@@ -41,9 +44,9 @@ class Report:
         return "\n".join([f"seed {self.seed} ({self.plan})", *lines])
 
 
-def run(plan, *, is_verbose=False):
+def run(plan, *, is_verbose=False, on_channels=False):
     """With ``is_verbose``, print the nodes' logs, the faults and every call."""
-    history = play(plan, is_verbose=is_verbose)
+    history = play(plan, is_verbose=is_verbose, on_channels=on_channels)
     if is_verbose:
         print(*history.faults, *history.calls, sep="\n")
     violations, covered = judge(history)
@@ -53,9 +56,13 @@ def run(plan, *, is_verbose=False):
     return Report(plan.seed, str(plan), violations, covered)
 
 
-def play(plan, *, is_verbose=False):
+def play(plan, *, is_verbose=False, on_channels=False):
+    """With ``on_channels``, no watch has a request of its own, and one more user has several at once."""
     history = History()
+    if on_channels and watch_an_area in plan.workloads:
+        plan.workloads = [*plan.workloads, watch_several_areas]
     with (
+        patch.object(channels, "OWN_REQUESTS", 0 if on_channels else channels.OWN_REQUESTS),
         logging_to(history.failures, is_verbose),
         segment_folder() as folder,
         suppress(VirtualDeadlock),

@@ -19,6 +19,8 @@ from raftkit_core.errors import (
     SessionExpired,
     Unreachable,
 )
+from raftkit_http.api.channels import Channel
+from raftkit_http.client import channels
 from raftkit_http.client.links import DirectLink, WebSocketLink
 from suites.client_simulation import operations, planted, scenes
 from suites.client_simulation.etcd_client import StreamEnded
@@ -163,6 +165,24 @@ def test_short_runs(monkeypatch):
                     patch.setattr(record, attribute, value, raising=False)
                 assert is_violated(rules.pop(name), history), name
     assert not rules, "each rule needs a falsification"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [4, 5])
+def test_short_runs_on_channels(monkeypatch, seed):
+    def with_faults():
+        plan = Plan(seed)
+        plan.expensive_limit, plan.scenes = None, [scenes.crash, scenes.pause, scenes.partition]
+        return play(plan, on_channels=True)
+
+    monkeypatch.delattr(channels.WatchConnections, "own_request")  # so that a fallback fails the run
+    violations, covered = judge(with_faults())
+    assert violations == {}
+    assert covered["waits for the time" if seed % 2 else "watched revisions"] > 2
+    if seed % 2 == 0:
+        put = Channel._put
+        monkeypatch.setattr(Channel, "_put", lambda self, data: b"\nevent: delete" in data or put(self, data))
+        assert any("watch" in rule for rule in judge(with_faults())[0])
 
 
 def is_violated(rule, history):

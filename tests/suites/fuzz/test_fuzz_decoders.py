@@ -121,7 +121,7 @@ def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
         "raftkit-core/src/raftkit_core/testing/": "files of the tests",
         "raftkit-core/src/raftkit_core/offline/archive.py": "behind a checksum and a digest; tests/core/offline",
         "raftkit-cli/src/raftkit_cli/": "cli.import; else its own files, and answers of client.answer",
-        "raftkit-http/src/raftkit_http/": "api.*, etcd.txn, socket.frame, client.answer, client.watch",
+        "raftkit-http/src/raftkit_http/": "api.*, etcd.txn, socket.*, client.*",
         "raftkit-redis/src/raftkit_redis/": "redis.*",
         "raftkit-sqlite/src/raftkit_sqlite/": "behind a checksum, as redis.*",
     }

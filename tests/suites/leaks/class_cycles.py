@@ -4,7 +4,7 @@ import time
 from dataclasses import dataclass
 from itertools import product
 
-from worlds import LARGE, abandon, cancel_after, cycle, failing
+from worlds import LARGE, WORLDS, abandon, cancel_after, cycle, failing
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.recipes import Counters, ExpiringDict, WorkQueue
@@ -84,7 +84,7 @@ async def class_failures(world, number):
         raise AssertionError("it has not failed")
 
 
-@cycle(machine=Office)
+@cycle(*WORLDS, machine=Office)
 async def class_waits(world, number):
     office = Office(world.connection)
     await failing(office.is_taken(number).until(timeout=0.03))

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from class_cycles import Office
 from company_ca import issue, issuing_ca
-from worlds import LARGE, WAIT_SECONDS, cycle
+from worlds import LARGE, WAIT_SECONDS, cancel_after, cycle, failing
 
 from raftkit_core import Node, open_raft
 from raftkit_core.admin.tokens import new_token
@@ -64,7 +64,18 @@ async def plain_requests(world, number):
             await response.read()
 
 
-@cycle("http")
+@cycle("channels")
+async def passing_watchers(world, number):
+    """Their channels are served, refused, cancelled, and left open when the client closes."""
+    written = await world.connection.kv_put("key", LARGE)
+    async with Client(world.endpoints, **OPTIONS) as client:
+        await anext(left_open := client.watch("key", written.revision))
+        await failing(anext(client.watch("key", 2**60)))
+        await cancel_after(1 + number % 12, anext(client.watch(f"key/{number}")))
+    await left_open.aclose()
+
+
+@cycle("http", "channels")
 async def blocking_clients(world, number):
     """Every second one is not closed."""
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from worlds import LARGE, abandon, cancel_after, cycle, failing
+from worlds import LARGE, WORLDS, abandon, cancel_after, cycle, failing
 
 from raftkit_core.types.keys import KeyRange, Range
 from raftkit_core.types.kv import Delete, Put
@@ -79,7 +79,7 @@ async def timeouts(world, number):
     await kv.kv_delete("key")
 
 
-@cycle()
+@cycle(*WORLDS)
 async def abandoned_watches(world, number):
     kv = world.connection
     await abandon(kv.watch(f"key/{number}"), 0.03)

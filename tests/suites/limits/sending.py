@@ -63,8 +63,11 @@ class WebSocketFraming:
 
 
 @asynccontextmanager
-async def websocket(url):
-    async with session() as http, http.ws_connect(f"{url}/v1/ws?version=2", max_msg_size=0) as socket:
+async def websocket(url, headers=None, version=2):
+    async with (
+        session() as http,
+        http.ws_connect(f"{url}/v1/ws?version={version}", headers=headers, max_msg_size=0) as socket,
+    ):
         yield WebSocketFraming(socket)
 
 

@@ -19,6 +19,12 @@ async def watch_an_area(user):
         await _watch(user, user.random.choice(AREAS), seconds=user.random.uniform(20, 200))
 
 
+async def watch_several_areas(user):
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(4):
+            tasks.create_task(watch_an_area(user))
+
+
 async def _watch(user, prefix, seconds=None):
     """Follow ``prefix`` for ``seconds``, or until the watch says that it cannot go on."""
     await asyncio.sleep(user.random.uniform(0, 1))
