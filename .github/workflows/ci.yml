@@ -23,7 +23,7 @@ jobs:
           case $GITHUB_EVENT_NAME in
             schedule) echo "explore 60" ;;
             workflow_dispatch) .ci/release --list | sed 's/^/release /' ;;
-            *) printf '%s\n' "run lint site demo default wheels" "run slow" "run newest-release" \
+            *) printf '%s\n' "run lint site demo default wheels" "run slow channels" "run newest-release" \
                  "run hosts short simulators shortage-sample leaks-sample" ;;
           esac | jq --raw-input --raw-output --null-input '"list=\([inputs])"' >> "$GITHUB_OUTPUT"
 

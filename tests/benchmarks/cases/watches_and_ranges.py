@@ -50,9 +50,11 @@ class Watchers:
 
 
 @asynccontextmanager
-async def watching(cluster: Servers | Etcd, prefixes: list[str]) -> AsyncIterator[Watchers]:
+async def watching(
+    cluster: Servers | Etcd, prefixes: list[str], per_client: int = WATCHES_PER_CLIENT
+) -> AsyncIterator[Watchers]:
     """Open a watch for each prefix at the leader, and wait until each has had an event."""
-    count = len(prefixes) // WATCHES_PER_CLIENT + 1
+    count = -(-len(prefixes) // per_client)
     async with AsyncExitStack() as stack:
         if isinstance(cluster, Etcd):
             writer, *clients = await stack.enter_async_context(cluster.python_clients(count + 1))
@@ -77,17 +79,23 @@ async def watching(cluster: Servers | Etcd, prefixes: list[str]) -> AsyncIterato
 
 async def watchers(pace: Pace) -> list[Row]:
     distinct = [f"workers/{number}/" for number in range(pace.many)]
+    same = ["config/"] * pace.many
     loads = {
-        f"lone writes beside {pace.many:,} watchers of other keys": (Watchers.lone_writes, distinct),
-        f"one change to {pace.many:,} watchers": (Watchers.broadcasts, ["config/"] * pace.many),
+        f"lone writes beside {pace.many:,} watchers of other keys": (
+            Watchers.lone_writes,
+            distinct,
+            WATCHES_PER_CLIENT,
+        ),
+        f"one change to {pace.many:,} watchers": (Watchers.broadcasts, same, WATCHES_PER_CLIENT),
+        f"one change to {pace.many:,} watchers of one client": (Watchers.broadcasts, same, pace.many),
     }
     rows = []
     async with etcd_cluster() as etcd:
-        for what, (run, prefixes) in loads.items():
+        for what, (run, prefixes, per_client) in loads.items():
             async with (
                 raftkit_servers("--storage", pace.storage) as servers,
-                watching(servers, prefixes) as ours,
-                watching(etcd, prefixes) as theirs,
+                watching(servers, prefixes, per_client) as ours,
+                watching(etcd, prefixes, per_client) as theirs,
             ):
                 contenders = {RAFTKIT: partial(run, ours, prefixes), PYTHON: partial(run, theirs, prefixes)}
                 rows += await with_checkpoints(what, contenders, pace)
