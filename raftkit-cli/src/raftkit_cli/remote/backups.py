@@ -59,7 +59,7 @@ class Backup:
     wait_s: float
     timeout_s: float
     warn: Callable[[str], None]
-    anonymous: Anonymous
+    anonymous: Anonymous | None = None
     is_final: bool = False
     """Set this once bytes have gone where they cannot be taken back. No other node is then tried."""
 
@@ -223,7 +223,7 @@ async def locate(
     node: str,
     endpoints: Sequence[str],
     timeout_s: float,
-    anonymous: Anonymous,
+    anonymous: Anonymous | None,
 ) -> Source:
     """Find ``node`` at its advertised address or at one of ``endpoints``, such as the end of a tunnel.
 
