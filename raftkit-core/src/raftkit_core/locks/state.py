@@ -255,6 +255,17 @@ class LockTable:
             for serial in sorted(self._by_session[session])
         }
 
+    def held_under(self, new_ids: Mapping[int, int]) -> LockTable:
+        """A table with the granted requests of the sessions in ``new_ids``, as requests of their new ids."""
+        return self.from_records(
+            {
+                _key((new_id, serial)): _encode(record)
+                for session, new_id in new_ids.items()
+                for serial, record in self.of_session(session).items()
+                if record.token
+            }
+        )
+
     @classmethod
     def from_records(cls, records: Mapping[bytes, bytes], limits: Limits | None = None) -> LockTable:
         """Restore from the result of :meth:`records`, or from the accumulated results of :meth:`take_changes`. Raises:

@@ -5,7 +5,7 @@ further than the restored data, and clients may still hold its revisions. So the
 derived from the wall clock, which is higher than any cluster gets by writing. Later leaders can also tell from the
 index when the cluster was created.
 
-The index only ever jumps forward, and only on a node that is the sole voter.
+The index only ever jumps forward, and only on a node that is the sole voter or pinned (``engine/handlers/restore.py``).
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Replaces the state of a running cluster with a backup."""
