@@ -46,6 +46,17 @@ class LockRules:
         if command.cluster != self._cluster:
             self._cluster, self._base = command.cluster, max(self._base + TOKENS_APART, command.base)
 
+    def restored(self, applied_index: int, index: int) -> dict[int, int]:
+        """Returns the new id of each holder's session."""
+        holders = sorted({request.id[0] for request in self._requests if request.token})
+        new_ids = {session: index - len(holders) + number for number, session in enumerate(holders)}
+        self._requests = [request for request in self._requests if request.token]
+        for request in self._requests:
+            request.id = new_ids[request.id[0]], request.id[1]
+            self._trace.seen("restore.keeps_a_lock")
+        self._cluster, self._base, self.index = "", max(self._base + applied_index - index, 0), index
+        return new_ids
+
     def entered(self, request_id: LockRequestId, command: Enter, index: int) -> None:
         request = _Request(request_id, command.name, command.capacity)
         self._requests.append(request)

@@ -120,6 +120,7 @@ _ALL_RULES = (
     _rule("S86", "a store that follows a set-aside never bootstraps a cluster", "oracle"),
     _rule("S87", "a node that knows that its log is gone acknowledges nothing and grants no vote", "oracle"),
     _rule("S88", "the stores that are not to be set aside remain a quorum", "oracle"),
+    _rule("S90", "a restore is whole or absent, as its caller is told, and every later leader has it", "oracle"),
     _rule("V1", "after the faults all members converge within 30 timeouts", "ending", "ring"),
     _rule("V2", "after the faults ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
     _rule("V3", "a random quorum converges and serves while the other nodes are down, mute or deaf", "ending", "ring"),

@@ -79,6 +79,7 @@ PROFILES = (
     "lasting",
     "power",
     "damage",
+    "restores",
 )
 """The names of the fault mixes from which a scenario can be generated.
 
@@ -93,7 +94,7 @@ no operator helps, while nodes die, flap, leave and lose their disks, and the po
 ``soundness`` they also get wrong states, full disks and hanging state machines. In ``lasting`` every seed ends with a
 fault that is never healed, as some seeds of ``mixed`` do. In ``power`` the state machine defers its syncs, while
 logs are purged and the power fails often. In ``damage`` bits flip and files vanish, and the nodes repair them or rejoin
-without an operator.
+without an operator. In ``restores`` the running cluster is taken back to backups, with a fault at some step of that.
 """
 
 LASTING_IN_ANY_VOTER = (
@@ -156,6 +157,18 @@ _RATES: dict[str, dict[str, float]] = {
         "snapshot": 0.3,
         "purge": 0.15,
     },
+    "restores": {
+        **_CALLS,
+        "save": 0.2,
+        "restore": 0.3,
+        "crash": 0.08,
+        "partition": 0.05,
+        "cut": 0.05,
+        "slow_disk": 0.1,
+        "failing_disk": 0.02,
+        "wipe": 0.05,
+        "add": 0.15,
+    },
     "staged": {},
     "rejoins": {"transfer": 0.2, "elect": 0.3, "snapshot": 0.3, "purge": 0.2},
 }
@@ -183,6 +196,8 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
     if kind == "autopilot":
         return _with_quiet_periods(_plan_autopilot(draw, seed, kind, seconds), kind)
     scenario = _with_checkpoints(_plan(draw, seed, profile, kind, seconds))
+    if kind == "restores":  # a quorum without the restoring node may have no leader
+        return msgspec.structs.replace(scenario, ending="all", session_ttl_ms=min(scenario.session_ttl_ms, 2000))
     if kind == "lasting":
         config = scenario.config | {"pre_vote": True}
         lasting = LASTING_FAULTS[seed % len(LASTING_FAULTS)]
@@ -212,7 +227,8 @@ def _with_quiet_periods(scenario: RuntimeScenario, kind: str) -> RuntimeScenario
 
 def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> RuntimeScenario:
     voters = draw.choice((3, 3, 4, 5)) if kind not in ("calm", "rejoins") else 5
-    spares = draw.randint(0, 2) if kind in ("swarm", "members", "upgrades") else 0
+    voters = draw.choice((1, 2, 3, 3, 3, 5, 5)) if kind == "restores" else voters
+    spares = draw.randint(0, 2) if kind in ("swarm", "members", "upgrades", "restores") else 0
     ids = [f"n{number}" for number in range(1, voters + spares + 1)]
     actions, weather, disks = plan_faults(draw, kind, ids, seconds)
     if kind == "network" and Random(f"narrow {seed}").random() < 0.25:
@@ -230,12 +246,14 @@ def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> R
     rates = {"upgrades": _OPERATIONS | _NEWER, "locks": _LOCKS, "timers": _TIMERS, "leases": _LEASE_RATES}.get(
         kind, _OPERATIONS
     )
+    if kind == "restores":
+        rates = _OPERATIONS | {"put_once": 6.0, "lock": 2.0}
     actions += _operations(draw, seconds, rates, busy=draw.choice((1.0, 2.0, 2.5)))
     if kind == "upgrades":
         actions += _rollouts(draw, ids, seconds)
     session_ttl_ms, abandoned = _sessions(Random(f"runtime sessions {profile} {seed}"), actions, seconds)
     actions += abandoned if kind not in ("timers", "leases") else []
-    if kind == "locks":
+    if kind in ("locks", "restores"):
         actions = [_with_contention(action) for action in actions]
     actions += _wall_jumps(Random(f"runtime wall clocks {profile} {seed}"), ids, seconds)
     if kind in ("locks", "leases"):
@@ -355,6 +373,8 @@ def _machine(draw: Random, kind: str) -> Any:
         return kind
     if kind == "power":
         return "deferring-kv"
+    if kind == "restores":
+        return draw.choice(("kv", "kv", "durable-kv", "deferring-kv"))
     is_durable = draw.random() < 0.25
     machine = "releases" if kind == "upgrades" else "kv"
     return f"durable-{machine}" if is_durable else machine
@@ -367,6 +387,8 @@ def plan_faults(draw: Random, kind: str, ids: list[str], seconds: float) -> tupl
     else:
         rates = _RATES[kind]
     weather = _some_weather(draw) if kind in ("swarm", "network", "locks", "timers", "leases") else Weather()
+    if kind == "restores" and draw.random() < 0.3:
+        weather = _some_weather(draw)
     disks = Disks() if kind == "calm" else _some_disks(draw)
     bad = _bad_times(draw, seconds)
     actions = [

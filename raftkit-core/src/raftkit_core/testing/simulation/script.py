@@ -108,6 +108,7 @@ RuntimeActionKind = Literal[
     "lose_disk", "leave", "flap_node", "set_policy",
     "misconfigure", "mend", "tamper", "fill_disk",
     "flip_bit", "lose_file", "lose_log", "damage_sender", "damage_rejoin", "other_error", "rejoin_several",
+    "save", "restore",
 ]  # fmt: skip
 
 

@@ -467,7 +467,8 @@ class SimSink(_MemorySink):
                 f"snapshot {self._snapshot_id} was published as {meta.snapshot_id}", subject="snapshot", verb="publish"
             )
         published = _check_container(meta, data)
-        if asyncio.current_task() is self._opener:  # a received snapshot is handed to another task
+        is_backup = index_of(meta.last_log_id) > index_of(self._disk.last_log_id)
+        if asyncio.current_task() is self._opener and not is_backup:  # a received snapshot is handed to another task
             self._disk._built = published
         pending = self._disk.begin([("snapshot", (published, data))], self._life)
         if pending is not None:
