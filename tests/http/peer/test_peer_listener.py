@@ -142,7 +142,15 @@ async def test_large_bodies_right_behind_their_headers_arrive_whole(monkeypatch:
     body = bytes(range(256)) * 1024
     last = HEAD + b"Content-Length: %d\r\n\r\n" % len(body) + body
     async with listening() as server:
+        server.plugin_bodies.lacks_token = lambda request: False  # a stranger's connection ends after a large body
         assert (await exchange(server, last.replace(b"Connection: close\r\n", b"") + last)).count(body) == 2
+
+
+@pytest.mark.real_io
+async def test_a_listener_without_the_client_api_counts_large_bodies_for_plugins() -> None:
+    head = HEAD.replace(b"Connection: close\r\n", b"") + b"Content-Length: 100000\r\n\r\n"
+    async with listening() as server:
+        assert b"Connection: close" in await exchange(server, head, bytes(100_000))
 
 
 @pytest.mark.real_io

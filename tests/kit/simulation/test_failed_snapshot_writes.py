@@ -16,7 +16,7 @@ async def test_only_a_received_snapshot_counts_as_a_failed_write(monkeypatch, is
     disk = sim_disk.SimDisk()
     monkeypatch.setattr(disk, "_apply", lambda parts: None)
     disk.full = True
-    publishing = sim_disk.SimSink(disk, "s", b"", disk.life).publish(SimpleNamespace(snapshot_id="s"))
+    publishing = sim_disk.SimSink(disk, "s", b"", disk.life).publish(SimpleNamespace(snapshot_id="s", last_log_id=None))
     with pytest.raises(StorageFull):
         await (asyncio.create_task(publishing) if is_received else publishing)
     assert (disk.failed is not None) == is_received

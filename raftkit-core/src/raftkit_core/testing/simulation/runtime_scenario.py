@@ -197,7 +197,7 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
         return _with_quiet_periods(_plan_autopilot(draw, seed, kind, seconds), kind)
     scenario = _with_checkpoints(_plan(draw, seed, profile, kind, seconds))
     if kind == "restores":  # a quorum without the restoring node may have no leader
-        return msgspec.structs.replace(scenario, ending="all", session_ttl_ms=min(scenario.session_ttl_ms, 2000))
+        scenario = msgspec.structs.replace(scenario, ending="all", session_ttl_ms=min(scenario.session_ttl_ms, 2000))
     if kind == "lasting":
         config = scenario.config | {"pre_vote": True}
         lasting = LASTING_FAULTS[seed % len(LASTING_FAULTS)]
