@@ -48,6 +48,8 @@ async def test_a_backup_of_200_mb(tmp_path):
     with RealCluster(tmp_path, storage="sqlite:raft.db", machine="sqlite-kv") as cluster:
         cluster.start()
         await cluster.started()
+        async with Client(cluster.addresses, timeout=60) as client:
+            await client.kv_put("replaced", b"")
         into, peaks = (await cluster.agreed()).cluster_id, {}
 
         def restore(size_mb):
