@@ -22,7 +22,7 @@ async def restart_all(cluster, release):
     cluster.kill(*cluster.nodes)
     for node_id in cluster.nodes:
         start(cluster, node_id, release)
-    await cluster.serving()
+    await cluster.agreed()
 
 
 async def test_an_older_member_refuses_it_as_leader_and_as_follower(python_0_1_22, tmp_path):
@@ -42,7 +42,7 @@ async def test_an_older_member_refuses_it_as_leader_and_as_follower(python_0_1_2
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
 async def test_restored_keys_and_locks_start_under_an_older_release(old_python, machine, tmp_path):
     with started(tmp_path, *[Release(TODAY, machine)] * 3, storage=STORAGE) as cluster:
-        await cluster.serving()
+        await cluster.agreed()
         async with Client(cluster.addresses, timeout=30, lock_ttl=3) as client:
             await client.kv_put("k", b"old", ttl=600)
             file, lock = save(cluster), client.lock("report")
@@ -67,7 +67,7 @@ async def test_an_older_release_refuses_a_cursor_from_before_the_restore(old_pyt
         return [event.method async for event in client.changes(after=after, follow=False)]
 
     with started(tmp_path, *[Release(TODAY, machine)] * 3, storage=STORAGE) as cluster:
-        await cluster.serving()
+        await cluster.agreed()
         async with Client(cluster.addresses, timeout=30) as client:
             await client.call_command("add", {"text": "old"})
             file = save(cluster)
