@@ -124,8 +124,10 @@ def test_the_procedures_of_the_page_work(operator: Operator) -> None:
     operator.follow("Replace a pod's data")
     assert operator.keys() == ["after-backup", "program"]
 
-    operator.follow("Restore a backup")
-    assert operator.keys() == ["program"]
+    for title in ("Restore a backup", "Restore stopped pods"):
+        operator.type("rk kv put after-backup 2")
+        operator.follow(title)
+        assert operator.keys() == ["program"]
 
     # A cold start without raftkit-0, which so misses a write. Then raftkit-2 loses its volume, and raftkit-1 is best.
     operator.type("idle raftkit-{0..2}; resume raftkit-{1..2}; pod=raftkit-1 rk kv put newest 1")
