@@ -50,7 +50,7 @@ async def refusal(restoring):
 
 
 class Loads:
-    """Makes key-value machines whose load waits while ``may_load`` is clear, and raises ``error`` at its end."""
+    """Makes key-value machines whose load waits while ``may_load`` is clear, and raises ``error`` midway."""
 
     def __init__(self):
         self.begun, self.may_load, self.error = asyncio.Event(), asyncio.Event(), None
@@ -65,8 +65,8 @@ class Loads:
             await self.may_load.wait()
             async for chunk in chunks:
                 yield chunk
-            if self.error is not None:
-                raise self.error
+                if self.error is not None:
+                    raise self.error
 
         machine.restore = lambda meta, chunks: load(meta, held(chunks))
         return machine
