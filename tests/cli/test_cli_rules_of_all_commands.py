@@ -59,6 +59,7 @@ def backups(raftkit, keeper, tmp_path, monkeypatch):
     return spool
 
 
+TESTED_ELSEWHERE = {"cluster restore"}  # it needs a cluster: test_cli_cluster_restore.py
 READERS = {
     "snapshot inspect": ("state", ""),
     "snapshot restore": ("state", "--id n2 --data-dir OUT --yes"),
@@ -70,7 +71,7 @@ READERS = {
 @pytest.mark.slow
 def test_every_reader_of_backups_takes_standard_input_and_gzip(raftkit, backups):
     with_from = {name for name, parameter in parameters_of_type(click.Path) if "--from" in parameter.opts}
-    assert {name for name, _ in parameters_of_type(BackupPath)} == set(READERS) | with_from
+    assert {name for name, _ in parameters_of_type(BackupPath)} == set(READERS) | with_from | TESTED_ELSEWHERE
     last = raftkit.json("snapshot", "inspect", "state")["data"]["snapshot"]["last"]["index"]
     for name, (file, rest) in READERS.items():
         plain = Path(file).read_bytes()
