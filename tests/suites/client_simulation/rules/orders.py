@@ -24,7 +24,8 @@ def orders_have_one_history(history):
             known, witness = first.setdefault((call.cluster, order.position), (order, call))
             if known != order:
                 raise Violation(f"two reads have other orders at one position: {known}, {order}", witness, call)
-            if order.entry in refused:
+            # A recovery commits all of its survivor's log, also an attempt whose retry the lost majority has refused.
+            if order.entry in refused and history.is_kept(refused[order.entry], call.cluster):
                 raise Violation("an order that its method refused is in the books", refused[order.entry], call)
         for before, order in pairwise(call.result[0]):
             if (order.position, order.previous) != (before.position + 1, before.code):
