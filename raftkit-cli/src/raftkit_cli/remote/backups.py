@@ -12,8 +12,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
+from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.shell_hints import is_about_ca
+from raftkit_cli.remote.client import anonymous_clients
 from raftkit_cli.remote.cluster_status import PER_NODE_S, collect_status, find_outsiders
 from raftkit_cli.remote.member_address import Anonymous, MemberAddress
 from raftkit_cli.remote.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
@@ -46,22 +49,27 @@ class Taken:
     alarm: Divergence | None
 
 
-@dataclass(kw_only=True)
+@dataclass
 class Backup:
     """One run of ``snapshot save``. ``endpoints`` are the addresses that the user gave, and ``node`` the member that
     the user chose. If the backup ``displaces`` older ones, it first waits for the next comparison of the states."""
 
     client: ClusterClient
     endpoints: Sequence[str]
-    node: str | None
-    is_stale: bool
-    displaces: bool
     wait_s: float
     timeout_s: float
     warn: Callable[[str], None]
     anonymous: Anonymous | None = None
+    node: str | None = None
+    is_stale: bool = False
+    displaces: bool = False
     is_final: bool = False
     """Set this once bytes have gone where they cannot be taken back. No other node is then tried."""
+
+    @classmethod
+    def of(cls, invocation: Invocation, client: ClusterClient, wait_s: float, **choices: Any) -> Backup:
+        endpoints, anonymous = resolve(invocation).endpoints, anonymous_clients(invocation)
+        return cls(client, endpoints, wait_s, invocation.timeout_s, invocation.out.warn, anonymous, **choices)
 
     async def take(self, store: Callable[[Source], Awaitable[T]]) -> T:
         """Call ``store`` with each node that has a fitting snapshot, until it succeeds. It must use :meth:`download`.
@@ -158,7 +166,7 @@ class Backup:
         return alarm
 
     async def _prepare(self, cluster: ClusterStatus, node: str, deadline: float) -> Source:
-        source = await locate(self.client, cluster, node, self.endpoints, self.timeout_s, self.anonymous)
+        source = await self.locate(cluster, node)
         if self._alarm_about(cluster, source.status) is not None:
             await self._check_gives_state(source)
         if not self.is_stale:
@@ -216,43 +224,35 @@ class Backup:
             answers |= {each.id: each for each in direct.reachable if each.cluster_id == first.cluster_id}
         return cluster
 
+    async def locate(self, cluster: ClusterStatus, node: str) -> Source:
+        """Find ``node`` at its advertised address or at one of ``endpoints``, such as the end of a tunnel.
 
-async def locate(
-    client: ClusterClient,
-    cluster: ClusterStatus,
-    node: str,
-    endpoints: Sequence[str],
-    timeout_s: float,
-    anonymous: Anonymous | None,
-) -> Source:
-    """Find ``node`` at its advertised address or at one of ``endpoints``, such as the end of a tunnel.
+        Raises: CliError if it is not a member; the error of its advertised address if it is at none of them.
+        """
+        advertised = [member.node.client_address for member in cluster.members if member.id == node]
+        if not advertised and node != cluster.asked.id:
+            raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
+        errors: dict[str, RaftError] = {}
 
-    Raises: CliError if it is not a member; the error of its advertised address if it is at none of them.
-    """
-    advertised = [member.node.client_address for member in cluster.members if member.id == node]
-    if not advertised and node != cluster.asked.id:
-        raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
-    errors: dict[str, RaftError] = {}
+        async def ask(address: str) -> Source | None:
+            try:
+                async with asyncio.timeout(self.timeout_s):
+                    member = MemberAddress(self.client, address, cluster.asked.group, self.anonymous)
+                    return await Source.at(member, node, cluster.asked.cluster_id)
+            except TimeoutError:
+                errors[address] = Unreachable(f"{node} does not answer at {address}", outcome="not_applied")
+            except RaftError as error:
+                errors[address] = error
+            return None
 
-    async def ask(address: str) -> Source | None:
-        try:
-            async with asyncio.timeout(timeout_s):
-                member = MemberAddress(client, address, cluster.asked.group, anonymous)
-                return await Source.at(member, node, cluster.asked.cluster_id)
-        except TimeoutError:
-            errors[address] = Unreachable(f"{node} does not answer at {address}", outcome="not_applied")
-        except RaftError as error:
-            errors[address] = error
-        return None
-
-    addresses = list(dict.fromkeys([*advertised, *endpoints]))
-    async with aclosing(_staggered([partial(ask, address) for address in addresses], SNAPSHOT_POLL_SECONDS)) as sources:
-        async for source in sources:
-            return source
-    if isinstance(failure := errors[addresses[0]], Unreachable) and not is_about_ca(failure.hint):
-        message, hint = f"{node} is out of reach: {failure.message}", f"start {node}, or give its address: -e URL"
-        raise Unreachable(message, hint=hint, outcome="not_applied")
-    raise failure
+        addresses = list(dict.fromkeys([*advertised, *self.endpoints]))
+        async with aclosing(_staggered([partial(ask, each) for each in addresses], SNAPSHOT_POLL_SECONDS)) as sources:
+            async for source in sources:
+                return source
+        if isinstance(failure := errors[addresses[0]], Unreachable) and not is_about_ca(failure.hint):
+            message, hint = f"{node} is out of reach: {failure.message}", f"start {node}, or give its address: -e URL"
+            raise Unreachable(message, hint=hint, outcome="not_applied")
+        raise failure
 
 
 async def _staggered(

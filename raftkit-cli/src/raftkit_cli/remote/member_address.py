@@ -20,21 +20,18 @@ Anonymous = Callable[[str, str | None], ClusterClient]
 class MemberAddress:
     def __init__(self, client: ClusterClient, address: str, group: str, anonymous: Anonymous | None) -> None:
         self.address = address
-        self._open: Callable[[], AbstractAsyncContextManager[ClusterClient]] = lambda: nullcontext(client)
+        self.client: Callable[[], AbstractAsyncContextManager[ClusterClient]] = lambda: nullcontext(client)
+        """Opens the client with which :meth:`status` has succeeded."""
         self._group = group
         self._anonymous = anonymous
 
-    def client(self) -> AbstractAsyncContextManager[ClusterClient]:
-        """The client with which :meth:`status` has succeeded."""
-        return self._open()
-
     async def status(self, *, digest: bool = False) -> NodeStatus:
         try:
-            async with self._open() as client:
+            async with self.client() as client:
                 return await client.status_of(self.address, digest=digest)
         except ConfigError as error:
             if error.reason == "no_tls" and (anonymous := self._anonymous) is not None:
-                self._open = lambda: anonymous(self.address, self._group)
+                self.client = lambda: anonymous(self.address, self._group)
                 with suppress(AccessDenied):
                     return await self.status(digest=digest)
             raise
