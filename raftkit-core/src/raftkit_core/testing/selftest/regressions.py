@@ -51,4 +51,5 @@ REGRESSIONS = (
     Regression("runtime", 520616825, "a keep-alive at a copy of the leader counted as heard", "stores", seconds=30.0),
     Regression("runtime", 26127164, "a machine that defers its syncs depended on its snapshot", "damage", seconds=30.0),
     Regression("runtime", 760889195, "a check of the quorum saw a lost log, and did not act", "damage", seconds=30.0),
+    Regression("runtime", 37345616, "the others' terms stayed ahead of the restored node", "restores", seconds=30.0),
 )
