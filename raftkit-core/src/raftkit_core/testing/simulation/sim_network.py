@@ -385,7 +385,10 @@ class SimNetwork(MemoryNetwork):
         hub, src, dst = self._factory.hub, self._factory.node_id, self._address
         hub.trace.event("ask", src, (dst, "INSTALL_SNAPSHOT", request.meta))
         hub.observer.asks(src, dst, Kind.INSTALL_SNAPSHOT, request)
+        server = self._server()
         response = await super().stream_snapshot(request, _Damaging(source, hub, src), offer, progressed)
+        if server.dead:  # its task may have gone on, but a crashed process sends nothing
+            raise NetworkError("the snapshot stream broke")
         return response
 
     async def _passage(self) -> None:
