@@ -234,10 +234,10 @@ class Backup:
             raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
         errors: dict[str, RaftError] = {}
 
-        async def ask(address: str) -> Source | None:
+        async def ask(address: str, anonymous: Anonymous | None = None) -> Source | None:
             try:
                 async with asyncio.timeout(self.timeout_s):
-                    member = MemberAddress(self.client, address, cluster.asked.group, self.anonymous)
+                    member = MemberAddress(self.client, address, cluster.asked.group, anonymous)
                     return await Source.at(member, node, cluster.asked.cluster_id)
             except TimeoutError:
                 errors[address] = Unreachable(f"{node} does not answer at {address}", outcome="not_applied")
@@ -249,6 +249,8 @@ class Backup:
         async with aclosing(_staggered([partial(ask, each) for each in addresses], SNAPSHOT_POLL_SECONDS)) as sources:
             async for source in sources:
                 return source
+        if errors[addresses[0]].reason == "no_tls" and (plain := await ask(addresses[0], self.anonymous)):
+            return plain
         if isinstance(failure := errors[addresses[0]], Unreachable) and not is_about_ca(failure.hint):
             message, hint = f"{node} is out of reach: {failure.message}", f"start {node}, or give its address: -e URL"
             raise Unreachable(message, hint=hint, outcome="not_applied")
