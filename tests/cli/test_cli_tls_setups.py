@@ -101,7 +101,7 @@ def soon(condition):
 
 
 def test_a_cluster_with_data_turns_on_tls_as_the_manual_says(raftkit):
-    section = PAGE.read_text().partition("## Turn on TLS")[2].partition("\n## ")[0]
+    section = PAGE.read_text().partition("## Turn on TLS")[2].partition("\n##")[0]
     for command in re.findall(r"\$ raftkit (.*)", section):
         raftkit.json(*shlex.split(re.sub(r"10\.0\.0\.\d", "127.0.0.1", command)), endpoint=None)
     access = ("--cacert", "certs/ca.pem", "--token-file", "ops.token")
