@@ -12,7 +12,8 @@ from waiting import until
 
 from raftkit_http import SyncClient
 from raftkit_http.client.links import DirectLink
-from suites.frameworks.example_shop import PAGE, Shop, installed, typed
+from repository.docs.machines import section
+from suites.frameworks.example_shop import Shop, installed, typed
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(300)]
 
@@ -36,8 +37,7 @@ time.sleep(0.5)  # the client's thread comes to rest before the fork
 
 
 def blocks(page, heading):
-    section = (PAGE.parents[1] / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(r"^```\w+\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
+    return re.findall(r"^```\w+\n(.*?)^```$", section(page, heading), re.DOTALL | re.MULTILINE)
 
 
 def on_loopback(configuration):
