@@ -32,7 +32,8 @@ PAGES = {
     "members": without("operate/members.md", "Autopilot", "Leader priority") + LOST_MAJORITY,
     # test_docs_tutorial.py stops the node, because it also compares the verdicts.
     "monitoring": without("operate/monitoring.md", "Test an alert"),
-    "security": section("operate/security.md"),
+    # test_cli_tls_setups.py turns on TLS, in a cluster that lacks it.
+    "security": without("operate/security.md", "Turn on TLS"),
     "upgrade": section("operate/upgrade.md"),
 }
 
