@@ -106,6 +106,8 @@ def main() -> None:
     pace = SMOKE if arguments.smoke else replace(FULL, runs=arguments.runs)
     if arguments.runs < FULL.runs:
         pace = replace(pace, description="**provisional: few turns**")
+    elif pace.runs > FULL.runs:
+        pace = replace(pace, description=f"medians of {pace.runs} turns")
     conditions = _conditions(pace)
     rows: dict[str, list[Row]] = {}
     for name in arguments.case or CASES:

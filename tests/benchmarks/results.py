@@ -5,6 +5,7 @@ A run replaces the conditions and the table of its case, and keeps all other tex
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,7 +15,8 @@ import msgspec
 from .measure import Row
 
 FILE = Path(__file__).with_name("results.md")
-COLUMNS = ("what", "who", "median", "unit", "lowest to highest", "p50 / p99 ms", "server CPU, µs per operation")
+COLUMNS = ("what", "who", "median", "unit", "range", "p50 / p99 ms", "server CPU, µs per operation")
+CONFIDENCE = 0.9
 
 
 class Line(msgspec.Struct, frozen=True):
@@ -30,7 +32,7 @@ class Line(msgspec.Struct, frozen=True):
 
     @property
     def bounds(self) -> tuple[float, float]:
-        """The lowest and the highest run."""
+        """The ends of the range."""
         values = [float(each.replace(",", "")) for each in (self.spread or self.median).split(" to ")]
         return values[0], values[-1]
 
@@ -84,7 +86,9 @@ def read() -> dict[str, Section]:
 
 
 def _cells(row: Row) -> tuple[str, ...]:
-    values = [sample.value for sample in row.samples]
+    values = sorted(sample.value for sample in row.samples)
+    if row.unit == "per second":
+        values = _confidence_interval(values)
     median = row.median()
     return (
         row.what,
@@ -95,6 +99,17 @@ def _cells(row: Row) -> tuple[str, ...]:
         "" if median.p50_ms is None else f"{_number(median.p50_ms)} / {_number(median.p99_ms)}",
         _number(median.cpu_us),
     )
+
+
+def _confidence_interval(values: list[float]) -> list[float]:
+    """The sorted runs between which the true median lies. Unlike the range of all runs, it narrows with more turns.
+
+    Each run is below the median with a chance of one half, so their number has a binomial distribution.
+    """
+    count, dropped = len(values), 0
+    while 1 - 2 * sum(math.comb(count, below) for below in range(dropped + 2)) / 2**count >= CONFIDENCE:
+        dropped += 1
+    return values[dropped : count - dropped]
 
 
 def _number(value: float | None) -> str:

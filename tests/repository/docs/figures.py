@@ -32,7 +32,7 @@ def _median(line: Line) -> float:
 
 
 def _differ(first: Line, second: Line) -> bool:
-    """Whether all runs of one side lie above all runs of the other. A smaller difference counts as noise."""
+    """Whether the range of one side lies above that of the other. A smaller difference counts as noise."""
     return first.bounds[0] > second.bounds[1] or second.bounds[0] > first.bounds[1]
 
 
