@@ -1,7 +1,8 @@
 """Runs the command line. Each SIGUSR2 prints the most CPU seconds that one iteration of the event loop has taken since
-the last signal."""
+the last signal, with and without full garbage collections."""
 
 import asyncio
+import gc
 import os
 import signal
 import time
@@ -13,8 +14,13 @@ class Meter:
     def __init__(self):
         self.is_ticking = False
         self.is_asked = False
-        self.longest = 0.0
-        self.last = 0.0
+        self.longest = self.longest_without_gc = 0.0
+        self.last = self.gc_seconds = 0.0
+        gc.callbacks.append(self.on_gc)
+
+    def on_gc(self, phase, info):
+        if info["generation"] == 2:
+            self.gc_seconds += time.thread_time() if phase == "stop" else -time.thread_time()
 
     def ask(self, *_):
         self.is_asked = True
@@ -24,11 +30,12 @@ class Meter:
 
     def tick(self):
         now = time.thread_time()
-        self.longest, self.last = max(self.longest, now - self.last), now
+        self.longest_without_gc = max(self.longest_without_gc, now - self.last - self.gc_seconds)
+        self.longest, self.last, self.gc_seconds = max(self.longest, now - self.last), now, 0.0
         if self.is_asked:
             self.is_asked = False
-            os.write(1, b"%f\n" % self.longest)
-            self.longest = 0.0
+            os.write(1, b"%f %f\n" % (self.longest, self.longest_without_gc))
+            self.longest = self.longest_without_gc = 0.0
         asyncio.get_running_loop().call_later(0.002, self.tick)
 
 

@@ -26,6 +26,7 @@ HERE = Path(__file__).parent
 @dataclass
 class Cost:
     step_seconds: float = 0.0
+    step_seconds_without_gc: float = 0.0
     memory_mib: float = 0.0
 
 
@@ -72,7 +73,8 @@ class MeteredNode:
         (self._proc / "clear_refs").write_text("5")  # resets the peak
         before = self._mib("VmRSS")
         yield cost
-        cost.step_seconds, cost.memory_mib = self._longest_step(), self._mib("VmHWM") - before
+        cost.step_seconds, cost.step_seconds_without_gc = self._longest_step()
+        cost.memory_mib = self._mib("VmHWM") - before
 
     async def until_idle(self):
         """Wait until the node has done what it can, which is when it uses less than a fifth of a processor."""
@@ -85,7 +87,7 @@ class MeteredNode:
         self._process.send_signal(signal.SIGUSR2)
         line = self._process.stdout.readline()
         assert line, f"the node has ended:\n{self.log.read_text()[-3000:]}"
-        return float(line)
+        return map(float, line.split())
 
     def _mib(self, field):
         return int((self._proc / "status").read_text().split(f"{field}:")[1].split()[0]) / 1024

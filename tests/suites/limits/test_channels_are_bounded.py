@@ -84,13 +84,14 @@ async def load(node, headers, framing, frames, writes, reads):
 @pytest.mark.parametrize("name", ROWS)
 async def test_the_most_channels(node_and_headers, framing, name):
     *work, memory_mib = ROWS[name]
-    await judge(node_and_headers[0], name, lambda _: load(*node_and_headers, framing, *work), Case(), memory_mib)
+    node, headers = node_and_headers
+    await judge(node, name, lambda _: load(node, headers, framing, *work), Case(), memory_mib, always_collects=True)
 
 
 async def test_the_largest_revision_on_the_most_channels(node_with, framing):  # noqa: F811
     work = opens("prefix=many", MOST // CONNECTIONS), [("/v1/delete-range", {"prefix": "many"})], False
     node, case = node_with("kv"), Case(needs=(data.many_keys,), deletes=True, at_once=MOST)
-    await judge(node, "the largest revision", lambda _: load(node, {}, framing, *work), case)
+    await judge(node, "the largest revision", lambda _: load(node, {}, framing, *work), case, always_collects=True)
 
 
 async def test_illegal_frames_of_channels(node_and_headers, framing):
