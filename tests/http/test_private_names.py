@@ -31,7 +31,7 @@ async def test_invalid_http_is_neither_echoed_nor_logged(caplog):
 async def test_unsent_bytes_include_those_below_tls(request):
     """asyncio's ``_ssl_protocol._transport``."""
     if request.config.getoption("--loop") == "uvloop":
-        pytest.skip("uvloop's transports have no such layer")
+        pytest.skip("not applicable: uvloop's transports have no such layer")
     ca, accepted, size = trustme.CA(), asyncio.Queue(), 32 * 1024 * 1024
     serving, calling = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     ca.issue_cert("127.0.0.1").configure_cert(serving)

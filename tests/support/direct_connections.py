@@ -19,6 +19,8 @@ class DirectFraming:
         self.reader, self.writer = reader, writer
 
     async def send(self, *frames):
+        if self.writer.is_closing():  # uvloop would raise
+            return
         self.writer.write(b"".join(len(frame).to_bytes(4) + frame for frame in frames))
         with suppress(ConnectionError):  # receive() reports it
             await self.writer.drain()
