@@ -5,8 +5,6 @@ import re
 
 import pytest
 
-from raftkit_http.client import channels
-
 WATCHES = re.compile(r"watch|\.until\(|\.take\(", re.IGNORECASE)
 
 
@@ -16,6 +14,8 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     if config.getoption("--channels"):
+        from raftkit_http.client import channels  # the core's tests also run without raftkit-http
+
         channels.OWN_REQUESTS = 0
 
 
