@@ -14,17 +14,15 @@ from suites.faults.trials import TrialCluster
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 
-DISK_MIB = 128
-
 
 @pytest.fixture
-def disks(tmp_path):
+def disks(disk_mib, tmp_path):
     if sys.platform != "linux" or os.geteuid() != 0:
         pytest.skip("a disk that can be full is a tmpfs, mounted as root on Linux: run this suite as root")
     with contextlib.ExitStack() as stack:
         for name in ("n1", "n2", "n3"):
             (tmp_path / name).mkdir()
-            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "tmpfs", tmp_path / name], check=True)
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={disk_mib}m", "tmpfs", tmp_path / name], check=True)
             stack.callback(subprocess.run, ["umount", "--lazy", tmp_path / name], check=True)
         yield {name: tmp_path / name / "data" for name in ("n1", "n2", "n3")}
 
@@ -58,9 +56,18 @@ async def caught_up(cluster):
     pytest.fail("the nodes have not applied the same entries")
 
 
-@pytest.mark.parametrize("value_bytes", [3000, 400_000])
-@pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
-async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tmp_path):
+@pytest.mark.parametrize(
+    ("machine", "value_bytes", "disk_mib"),
+    [
+        ("kv", 3000, 128),
+        ("kv", 400_000, 128),
+        ("sqlite-kv", 3000, 128),
+        # The manual asks for over 320 MiB. Debian's SQLite writes deleted pages to the -wal file, here 40 MB at once.
+        # That is more than the reserve of a disk of 128 MiB, where the slowest node stops.
+        ("sqlite-kv", 400_000, 384),
+    ],
+)
+async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disk_mib, disks, tmp_path):
     with TrialCluster(tmp_path, machine=machine, folders=disks, settings="") as cluster:
         cluster.start()
         await cluster.serving()
@@ -69,7 +76,7 @@ async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tm
             while more := await write_full(client, f"first{len(first)}", value_bytes):  # a compaction may take long
                 first |= more
             cluster.check_alive()
-            assert len(first) * value_bytes > DISK_MIB * 2**20 / 8
+            assert len(first) * value_bytes > disk_mib * 2**20 / 8
             health = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", "raftkit_cli", "-e", cluster.addresses[0], "health"
             )
