@@ -125,7 +125,8 @@ class FuseDisk:
         ``fail fsync N`` and ``fail write N`` make the next N such calls fail with EIO. ``full`` makes the disk full,
         and ``free`` undoes that. ``syncs`` returns the number of syncs so far. ``kill PID before fsync`` (or
         ``fsyncdir``) kills that process in place of the next such call, so that it leaves unsynced work behind.
-        ``slow SECONDS`` makes each sync of a file take that long.
+        ``slow SECONDS`` makes each sync of a file take that long. After ``spare FOLDER``, no sync of a file in a folder
+        of that name fails.
         """
         assert self._process is not None
         assert self._process.stdin is not None
@@ -198,6 +199,7 @@ def serve(below: str, mount: str) -> None:
             self.handles: dict[int, _File] = {}
             self.next_handle = 1
             self.failing = {"fsync": 0, "write": 0}
+            self.spared: str | None = None
             self.is_full = False
             self.syncs = 0
             self.sync_seconds = 0.0
@@ -279,7 +281,7 @@ def serve(below: str, mount: str) -> None:
             time.sleep(self.sync_seconds)
             self.syncs += 1
             file = self.handles[fh]
-            if self._fails("fsync"):
+            if self.spared not in (path or "").split("/") and self._fails("fsync"):
                 file.forget()
                 raise mfusepy.FuseOSError(errno.EIO)
             file.sync()
@@ -347,6 +349,8 @@ def serve(below: str, mount: str) -> None:
                     answer = "ok"
                 case ["kill", pid, "before", ("fsync" | "fsyncdir") as call]:
                     disk.doomed[call], answer = int(pid), "ok"
+                case ["spare", folder]:
+                    disk.spared, answer = folder, "ok"
                 case ["full"]:
                     disk.is_full, answer = True, "ok"
                 case ["free"]:

@@ -152,6 +152,7 @@ async def test_a_failed_sync_stops_only_its_own_node(tmp_path: Path) -> None:
             victim = (await cluster.leader() if turn % 2 == 0 else None) or chance.choice(list(cluster.nodes))
             node = cluster.nodes[victim]
             cluster.may_die.add(victim)
+            disks[victim].ask("spare snapshots")  # a node survives a failed snapshot, and builds another
             disks[victim].ask("fail fsync 1")
             for _ in range(200):
                 if node.exit_code is not None:
