@@ -29,8 +29,8 @@ from .operating import Unwaiting, shell_command
 if sys.platform != "win32":
     import resource
 
-COMMIT = "0eb67b50"
-VERSION = "0.1.22"
+COMMIT = "06bca757"
+VERSION = "0.1.23"
 PACKAGES = tuple(f"raftkit-{name}/src" for name in ("core", "sqlite", "http", "cli"))
 UNIT = f"times the CPU time of {VERSION}"
 PAIRS_MIN, PAIRS_MAX, STANDARD_ERROR = 4, 14, 0.02
