@@ -11,7 +11,6 @@ from raftkit_core.testing import StateMachineConformance
 class TestDepot(StateMachineConformance):
     url = "import:depot:Depot"
     python_files = True  # all writes go through Python's os or sqlite3, so the kit can simulate power losses
-    syncs_at_open = True  # a breach of M12 is a failure, instead of being reported as not shown
 
     def commands(self, count):
         """Commands of every kind that reach all of the data. Some are refused."""

@@ -25,7 +25,7 @@ def test_a_refused_node_is_a_warning_unless_the_policy_has_its_voters(raftkit, c
 
 
 def test_a_release_without_autopilot_is_healthy_in_silence(raftkit, cluster):
-    cluster.refusals["autopilot_status"] = LevelTooLow("a node runs an older raftkit")
+    cluster.refusals["autopilot_status"] = LevelTooLow("the level has not risen")
     done = raftkit("health")
     assert (done.exit_code, done.stderr) == (0, "")
 

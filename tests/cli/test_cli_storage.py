@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkit_core import Config, SnapshotPolicy, open_raft
-from raftkit_core.errors import NotFound, StorageError
+from raftkit_core.errors import ConfigError, StorageError
 from raftkit_core.types.membership import Node
 
 
@@ -374,12 +374,11 @@ def test_a_member_that_moved_keeps_its_vote(raftkit: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_moved_member_is_removed_and_added_if_the_leader_cannot_change_addresses(raftkit: Any) -> None:
-    """A node of an earlier release responds to the move request with NotFound."""
+def test_a_moved_member_is_removed_and_added_if_the_client_cannot_change_addresses(raftkit: Any) -> None:
     raftkit.cluster.bind()
     store_id = raftkit.cluster.members["n3"][0].store_id
     raftkit.cluster.members["n3"] = (Node("fake://n3-was-here", store_id=store_id), True)
-    raftkit.cluster.refusals["move_member"] = NotFound("no such path")
+    raftkit.cluster.refusals["move_member"] = ConfigError("this client cannot move members")
     assert raftkit.json("member", "rejoin", "n3", "--url", "fake://n3")["data"]["done"] is True
     assert [change.split()[0] for change in changes(raftkit)] == [
         "change_membership",

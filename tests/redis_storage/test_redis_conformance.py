@@ -16,7 +16,6 @@ pytestmark = pytest.mark.slow
 
 
 class TestRedisLogStorage(LogStorageConformance):
-    written_for = "0.1.20"
     data_dir: Path | None = None
 
     @pytest.fixture(autouse=True)

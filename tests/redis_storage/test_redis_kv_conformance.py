@@ -20,7 +20,6 @@ pytestmark = pytest.mark.slow
 
 
 class TestRedisKv(StateMachineConformance):
-    written_for = "0.1.20"
     places = 0
 
     @pytest.fixture(autouse=True)

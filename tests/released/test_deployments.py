@@ -1,4 +1,4 @@
-"""The programs of ``deployments.py`` work. The newest release runs them too, which shows that they can fail."""
+"""The programs of ``deployments.py`` work. A release with known bugs shows that they can fail."""
 
 import json
 import shutil
@@ -18,15 +18,6 @@ PROGRAMS = [
     "development mode",
     "slowing disk",
 ]
-BROKEN = {
-    "0.1.22": {
-        "named proxies": "healthy: digests",
-        "advertised proxies": "h1 dead: get",
-        "development mode": "large body",
-        "slowing disk": "one node",
-    }
-}
-"""A step of each program that is known to fail on a release."""
 
 
 def failures(python, program, folder):
@@ -43,10 +34,6 @@ def test_every_step_works_today(version, program, tmp_path):
     assert failures(sys.executable, program, tmp_path) == {}
 
 
-@pytest.mark.thorough(only="advertised")
-@pytest.mark.parametrize("program", PROGRAMS)
-@pytest.mark.parametrize("version", [NEWEST])
-def test_the_newest_release_fails_only_where_that_is_known(version, old_python, program, tmp_path):
-    found = failures(old_python, program, tmp_path)
-    known = BROKEN.get(version, {}).get(program)
-    assert known in found if known else found == {}
+@pytest.mark.parametrize(("program", "step"), [("development mode", "large body"), ("slowing disk", "one node")])
+def test_the_programs_find_what_0_1_22_broke(python_0_1_22, program, step, tmp_path):
+    assert step in failures(python_0_1_22, program, tmp_path)

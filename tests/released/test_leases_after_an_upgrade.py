@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from kv_store_steps import in_memory
-from mixed_cluster import TODAY, Release, lead, start, started
+from mixed_cluster import TODAY, Release, lead, start, started, stop_all
 from waiting import eventually
 
 from raftkit_core.errors import LevelTooLow
@@ -65,7 +65,7 @@ def test_a_kill_leaves_the_old_store_for_the_old_release_or_the_new_one_that_it_
     assert run(TODAY, "read").stdout == f"304 {after}\n"
 
 
-async def test_a_cluster_is_upgraded_node_by_node_and_then_uses_leases(
+async def test_a_stopped_cluster_is_upgraded_and_then_uses_leases(
     python_0_1_13: str, redis_kv: str, tmp_path: Path
 ) -> None:
     machines = {"n1": "sqlite-kv", "n2": redis_kv, "n3": "kv"}
@@ -80,16 +80,15 @@ async def test_a_cluster_is_upgraded_node_by_node_and_then_uses_leases(
 
         await cluster.serving()
         async with Client(cluster.addresses, timeout=30) as client:
-            # Until the last node is upgraded, the stores of the first two can go back to the old release.
-            for python in (TODAY, python_0_1_13, TODAY):
-                for node_id in ("n1", "n2"):
-                    await restart(node_id, python)
-                    old = await client.kv_put("old", b"before")
-                    if python == TODAY:
-                        async with Client([cluster.nodes[node_id].listen], discover=False, timeout=30) as one:
-                            with pytest.raises(LevelTooLow, match=r"needs level 3 of kv/1.*n3 "):
-                                await one.lease_grant(60)
-            await restart("n3", TODAY)
+            old = await client.kv_put("old", b"before")
+        await stop_all(cluster)
+        for node_id in ("n1", "n2"):
+            start(cluster, node_id, Release(TODAY, machines[node_id]))
+        await cluster.serving()
+        async with Client(cluster.addresses, timeout=30) as client:
+            with pytest.raises(LevelTooLow, match=r"needs level 3 of kv/1.*n3 "):
+                await client.lease_grant(60)
+            start(cluster, "n3", Release(TODAY))
 
             async def can_expire() -> bool:
                 try:

@@ -8,14 +8,13 @@ from pathlib import Path
 
 import clean_commands
 import pytest
+from broken_on_purpose import is_listed
 from lookalikes import TEXTS
-from old_version import NEWEST, ROOT
+from old_version import NEWEST
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(400)]
 
 HERE = Path(__file__).parent
-ALLOWED = {}
-"""A pattern for the calls whose result has changed on purpose, and the line of the changelog that says so."""
 SHARED = r"session\.|leadership\.|admin\.|trigger\.transfer_leader"
 """These have the methods of the connection itself, or of each other."""
 RUNS = {
@@ -76,7 +75,7 @@ def test_accepted_calls_give_equal_results_and_text_is_text(version, old_python,
     def differences(kind, pattern):
         before, after = both_outcomes(old_python, sys.executable, kind, pattern)
         broken = broken_calls(before, after)
-        unexpected = {call: broken[call] for call in broken if not any(re.search(each, call) for each in ALLOWED)}
+        unexpected = {call: broken[call] for call in broken if not is_listed("calls", call)}
         return unexpected, after
 
     kind, pattern = RUNS[run]
@@ -87,12 +86,6 @@ def test_accepted_calls_give_equal_results_and_text_is_text(version, old_python,
         broken_again, after = differences(kind, rf"^\.?({'|'.join(names)})$")
         assert {call: broken[call] for call in broken.keys() & broken_again.keys()} == {}
         assert not texts or texts.keys().isdisjoint(texts_that_differ(after)), texts
-
-
-@pytest.mark.parametrize("version", [NEWEST])
-def test_each_allowed_difference_quotes_the_changelog(version):
-    since_the_release = " ".join((ROOT / "CHANGELOG.md").read_text().partition(f"\n## {version}\n")[0].split())
-    assert [line for line in ALLOWED.values() if line not in since_the_release] == []
 
 
 @pytest.mark.parametrize(

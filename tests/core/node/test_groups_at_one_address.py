@@ -9,8 +9,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import aiohttp
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
 from grouped import opening
 from prometheus_client.parser import text_string_to_metric_families
 from tills import Till
@@ -18,13 +16,12 @@ from waiting import eventually
 
 from raftkit_core import Node, open_raft
 from raftkit_core.admin.tokens import new_token
-from raftkit_core.errors import Fatal, IdentityError, NotFound, Stopped, Unreachable
+from raftkit_core.errors import Fatal, IdentityError, Stopped, Unreachable
 from raftkit_core.runtime import tail_budget
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.security import Security
 from raftkit_core.util.groups import advice_for
 from raftkit_http import Client, SyncClient
-from raftkit_http.api.envelope import failure
 from raftkit_http.client.base import HttpClusterClient
 
 pytestmark = pytest.mark.slow
@@ -97,14 +94,10 @@ async def test_no_client_settles_on_a_group_without_data(tmp_path, led, urls):
             assert await keys(default) == ["k"]
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_writes_locks_and_watches_pass_a_node_without_their_group(tmp_path, led, urls, is_old):
-    async def as_0_1_15(request: web.Request):
-        return failure(request, NotFound("no group 'west' is served here"))
-
+async def test_writes_locks_and_watches_pass_a_node_without_their_group(tmp_path, led, urls):
     other = free_urls(1)
-    async with led("west"), opening(tmp_path, other, "east"), RawTestServer(as_0_1_15) as old:
-        endpoints = [f"http://127.0.0.1:{old.port}" if is_old else other[0], *urls]
+    async with led("west"), opening(tmp_path, other, "east"):
+        endpoints = [*other, *urls]
         async with Client(endpoints, group="west") as client:
             written = await client.kv_put("k", b"")
         async with Client(endpoints, group="west") as client, client.lock("l"):

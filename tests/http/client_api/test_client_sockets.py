@@ -15,7 +15,7 @@ from raftkit_core.types.kv import Get
 from raftkit_http import Client
 from raftkit_http.api import middleware as guard
 from raftkit_http.client import pipeline
-from raftkit_http.routes.websocket import PostPath
+from raftkit_http.routes.frames import PostPath
 
 pytestmark = pytest.mark.slow
 

@@ -28,11 +28,9 @@ def door(host):
     host.handle(Knock, refuse, bool)
 
 
-@pytest.fixture(params=["call", "call to an older leader", "handshake"])
-def is_connected(request, monkeypatch):
+@pytest.fixture(params=["call", "handshake"])
+def is_connected(request):
     """Whether the removed node has connections to the leader. The parameter says what is refused."""
-    if "older" in request.param:  # such a leader sends its refusal as it is
-        monkeypatch.setattr("raftkit_core.network.serving.AccessDenied", ())
     return request.param != "handshake"
 
 

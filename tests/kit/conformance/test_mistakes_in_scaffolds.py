@@ -4,7 +4,6 @@ import asyncio
 import importlib
 import re
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -29,18 +28,18 @@ NAMES = check_name("planted")
 
 
 def scaffold(kind):
-    """The "own network" is the scaffold of 0.1.17. It has the whole protocol, and so room for many more mistakes."""
+    """The "own network" has the whole protocol, unlike the scaffold, and so room for many more mistakes."""
     if kind != "own network":
         return render(kind, NAMES)
 
     def renamed(text):
         return re.sub(r"(?<!network\.)\bwire\b|(?<=raftkit_)wire", NAMES.name, text).replace("Wire", NAMES.cls)
 
-    with tarfile.open(Path(__file__).parents[2] / "released/0.1.17/programs.tar.gz") as archive:
-        files = {each.name.partition("raftkit-wire/")[2]: each for each in archive if each.isfile()}
-        return {
-            renamed(name): renamed(archive.extractfile(each).read().decode()) for name, each in files.items() if name
-        }
+    folder = Path(__file__).parent / "wrong/own_network"
+    return {
+        renamed(path.relative_to(folder).with_suffix("").as_posix()): renamed(path.read_text(encoding="utf-8"))
+        for path in folder.rglob("*.tmpl")
+    }
 
 
 def planted(kind, edits):
@@ -103,10 +102,12 @@ async def test_a_network_that_is_closed_during_serve_leaves_no_listener(scheme, 
     await check_released(tmp_path, before)
 
 
-def test_a_released_scaffold_that_does_not_sync_at_open_is_told_so_without_failing(kit_of):
+def test_data_lost_by_an_open_without_a_sync_fails_unless_that_is_excused(kit_of):
     mistake = MISTAKES["storage"]["open does not sync what it finds"]
     kit = kit_of(planted("storage", mistake.edits))
-    del kit.syncs_at_open, kit.strict
+    del kit.strict
+    assert run_kit(kit, only=lambda case: mistake.case in case)[0].outcome == "failed"
+    kit.syncs_at_open = False
     [result] = run_kit(kit, only=lambda case: mistake.case in case)
     assert result.is_not_shown
     assert "data is lost" in result.text
@@ -145,13 +146,14 @@ def test_a_leaked_socket_fails_one_case_that_can_be_waived(kit_of):
     "name", ["the file is not watched", "a closed loop keeps the lock", "a missing store has no reason"]
 )
 @pytest.mark.thorough(only="closed loop")
-def test_a_strict_package_from_an_older_scaffold_is_told_what_it_lacks_without_failing(kit_of, name):
+def test_a_later_clause_fails_unless_written_for_excuses_it(kit_of, name):
     mistake = MISTAKES["storage"][name]
     kit = kit_of(planted("storage", mistake.edits))
-    del kit.written_for
+    assert run_kit(kit, only=lambda case: mistake.case in case)[0].outcome == "failed"
+    kit.written_for = "0.1.19"
     [result] = run_kit(kit, only=lambda case: mistake.case in case)
     assert (kit.strict, result.is_not_shown) == (True, True)
-    assert 'set written_for = "0.1.20"' in result.text
+    assert "remove written_for" in result.text
 
 
 def test_a_sync_of_the_wal_file_works_beside_a_reader(kit_of):

@@ -14,8 +14,6 @@ pytestmark = pytest.mark.slow
 class TestSegmentLogStorage(LogStorageConformance):
     url = "segments:log"
     python_files = True
-    syncs_at_open = True
-    written_for = "0.1.20"
 
     async def make_next_write_fail(self, storage):
         def fail(*_):

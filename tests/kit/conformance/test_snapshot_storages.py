@@ -19,7 +19,6 @@ from raftkit_core.testing.conformance.snapshot_storage import SnapshotOpener
 class TestFileSnapshots(SnapshotStorageConformance):
     url = "file:snapshots"
     python_files = True
-    syncs_at_open = True
 
     async def damage(self, opener: SnapshotOpener) -> None:
         path = self.folder / "snapshots" / CURRENT

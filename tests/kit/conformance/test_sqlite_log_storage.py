@@ -17,8 +17,6 @@ pytestmark = pytest.mark.slow
 class TestSqliteLogStorage(LogStorageConformance):
     url = "sqlite:data/n1.db"
     python_files = True
-    syncs_at_open = True
-    written_for = "0.1.20"
     path: Path
 
     @pytest.fixture(autouse=True)

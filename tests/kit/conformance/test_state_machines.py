@@ -105,8 +105,6 @@ class TestReplicatedClass(StateMachineConformance):
 class TestSqliteKv(StateMachineConformance):
     url = "sqlite-kv:kv.db"
     python_files = True
-    syncs_at_open = True
-    written_for = "0.1.20"
 
     async def store_exists(self, opener: Opener) -> bool:
         return any(self.folder.iterdir())

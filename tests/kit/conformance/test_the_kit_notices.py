@@ -51,7 +51,7 @@ def test_wrong_snapshots_fail_the_case_that_names_their_fault(adapter: type[Righ
 def test_snapshot_files_whose_folder_is_not_synced_at_open_fail(monkeypatch) -> None:
     make = file_snapshots.make_durable_folder
     monkeypatch.setattr(file_snapshots, "make_durable_folder", lambda folder: folder.exists() or make(folder))
-    hooks = {"url": "file:snapshots", "python_files": True, "syncs_at_open": True}
+    hooks = {"url": "file:snapshots", "python_files": True}
     [result] = run_kit(type("Kit", (testing.SnapshotStorageConformance,), hooks), only=lambda name: "_n5_" in name)
     assert result.outcome == "failed"
     assert "a start and a power loss" in result.text

@@ -125,10 +125,8 @@ def test_the_plugin_imports_nothing_until_a_kit_is_found() -> None:
     found = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert {name for name in found.stdout.split() if "." not in name} <= {"raftkit_core"}
     assert {name for name in found.stdout.split() if name.startswith("raftkit_core.")} == {
-        "raftkit_core._moved",
         "raftkit_core.util",
         "raftkit_core.util.lazy",
-        "raftkit_core.util.moved",
         "raftkit_core.testing",
         "raftkit_core.testing.pytest_plugin",
     }

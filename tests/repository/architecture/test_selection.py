@@ -105,7 +105,7 @@ def test_even_a_soak_with_the_newest_release_runs_before_a_merge(run, pytester):
     decorators = f"@mark.soak\n@mark.released\n@mark.parametrize('version', ['0.1.0', '{NEWEST}'])"
     pytester.makepyfile(f"from pytest import mark\n{decorators}\ndef test_a(version): pass")
     assert run("--part", "newest-release") == [f"a[{NEWEST}]", ""]
-    assert run("--part", "older-upgrades") == ["a[0.1.0]", ""]
+    assert run("--part", "older-releases") == ["a[0.1.0]", ""]
 
 
 def test_a_missing_tool_is_a_failure_on_request(run, pytester):

@@ -1,7 +1,6 @@
 """Hands completions to a shell so that each stays one word, whatever characters it has.
 
-Keys are other people's text. zsh and fish quote what they insert, but bash does not. The shells' scripts are click's,
-so a script that was saved from an earlier release works too.
+Keys are other people's text. zsh and fish quote what they insert, but bash does not. The shells' scripts are click's.
 """
 
 from __future__ import annotations

@@ -119,9 +119,6 @@ class Peers:
         others = [each for each in _responses(answer) if each.node_id != self._id]
         if others and all(each.refusal is not None for each in others):
             return CliError("IDENTITY", message, hint=f"check --cluster, --group and the addresses; {by_hand}")
-        leaders = [each for each in _responses(answer) if each.leader == each.node_id and each.refusal is None]
-        if leaders and answer.is_autopilot_on is None:
-            return CliError("LEVEL_TOO_LOW", message, hint=by_hand)
         if answer.has_unsure_voters:
             return CliError("NO_QUORUM", message, hint="replace one node at a time, and wait until it votes again")
         hint = "start or repair the other nodes, and let emptied ones rejoin first, as raftkit status says"

@@ -1,6 +1,6 @@
 """Takes a backup of a running cluster: asks its nodes for a snapshot, the healthy ones first, until one gives it.
 
-It needs only the nodes' statuses, so it works with every release.
+It needs only the nodes' statuses.
 """
 
 from __future__ import annotations

@@ -136,10 +136,7 @@ async def _lines_of(
 
 async def _hidden_ttls_of(client: ClusterClient, keys: dict[int, str], consistency: Consistency) -> dict[int, int]:
     """Return the times to live of leases that a restricted token cannot list, because another has created them.
-    ``keys`` has one key of each unlisted lease. Leases that have ended, or have lost that key, are left out.
-
-    Raises: AccessDenied if the node is too old to tell.
-    """
+    ``keys`` has one key of each unlisted lease. Leases that have ended, or have lost that key, are left out."""
 
     async def is_attached(lease: int) -> bool:
         found = await read_range(client, Range(keys[lease], keys_only=True), consistency)
@@ -154,21 +151,9 @@ async def _hidden_ttls_of(client: ClusterClient, keys: dict[int, str], consisten
     leases = deque(keys)
     while leases and not await is_attached(leases[0]):  # an unlisted lease that a key still has is hidden
         leases.popleft()
-    if not leases:
-        return ttls
-    first, *others = leases
-    await ask(first)
-    if first not in ttls and await is_attached(first):
-        try:
-            with suppress(LeaseNotFound):
-                ttls[first] = (await record_calls(client).lease_status(first)).ttl_ms
-        except AccessDenied as error:
-            raise AccessDenied(
-                f"the time to live of the key {keys[first][:60]!r} cannot be read: {error.message}",
-                hint="upgrade the nodes, or use the token that has written the key, or one without prefixes",
-            ) from error
-    for start in range(0, len(others), LEASE_READERS):
-        for failure in await asyncio.gather(*map(ask, others[start : start + LEASE_READERS]), return_exceptions=True):
+    hidden = list(leases)
+    for start in range(0, len(hidden), LEASE_READERS):
+        for failure in await asyncio.gather(*map(ask, hidden[start : start + LEASE_READERS]), return_exceptions=True):
             if failure is not None:
                 raise failure
     return ttls

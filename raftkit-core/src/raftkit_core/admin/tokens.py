@@ -426,6 +426,3 @@ def write_private(path: Path, text: str, *, replace: bool = True) -> None:
     if not replace and path.exists():
         raise FileExistsError(17, "File exists", str(path))
     write_durably(path, text.encode())
-
-
-__all__ = ["Role", "Token", "TokenTable", "read_changed_tokens", "read_tokens"]

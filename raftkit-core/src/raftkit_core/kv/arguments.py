@@ -141,6 +141,3 @@ def _wrong(request: object, name: str, wanted: str, refusal: type[RaftError]) ->
         hint = "pass text.encode() for a value"
     shown = f"a {type(given).__name__}" if isinstance(given, msgspec.Struct) else reprlib.repr(given)
     return refusal(f"{type(request).__name__}: {name} must be {wanted}, not {shown}", hint=hint)
-
-
-__all__ = ["checked", "checked_lease", "checked_range"]

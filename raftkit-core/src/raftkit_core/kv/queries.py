@@ -102,4 +102,4 @@ def keys_needed(query: Range) -> int | None:
     return query.limit + 1
 
 
-__all__ = ["RECORD_QUERIES", "RecordQuery", "answer", "is_read_only"]
+__all__ = ["RECORD_QUERIES", "RecordQuery", "answer"]

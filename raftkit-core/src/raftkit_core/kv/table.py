@@ -269,6 +269,5 @@ __all__ = [
     "item_of",
     "key_value_of",
     "needs_level_3",
-    "record_of",
     "rows_of",
 ]

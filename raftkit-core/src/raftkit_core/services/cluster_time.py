@@ -22,7 +22,7 @@ the time of the last entry, so without ticks each election would delay all timer
 TICK_TIMEOUT = 5.0
 
 TICK = system_payload(ExpireSessions(()))
-"""The payload of a tick. It expires no sessions, which every release understands."""
+"""The payload of a tick. It expires no sessions, and so works at every level."""
 
 
 class ClusterTime:

@@ -64,7 +64,7 @@ class Links:
             )
 
     async def _ask(self, node: NodeId, targets: Collection[NodeId], timeout: float) -> list[PeerLink]:
-        with suppress(RaftError):  # a node before 0.1.19 refuses it
+        with suppress(RaftError):
             links: list[PeerLink] = await self._host.ask(node, MeasureLinks(list(targets)), timeout)
             return links
         return []

@@ -30,7 +30,7 @@ class Priorities:
         self._engine = core.engine
         self._members = members
         host.handle(SetPriority, self._set, MembershipDone, idempotent=True)
-        if (problem := priority_problem(tags)) is not None:  # no error: earlier releases let a node announce any value
+        if (problem := priority_problem(tags)) is not None:  # no error, because a node with data must start
             log.warning("node %s ignores a tag: %s", host.node_id, problem)
         elif PRIORITY_TAG in tags:
             host.run(partial(self._record_own, tags[PRIORITY_TAG]), "priority")
@@ -55,6 +55,6 @@ class Priorities:
         while True:
             members = self._engine.effective
             if members.is_voter(me) and not members.is_joint and members.nodes[me].tags.get(PRIORITY_TAG) != priority:
-                with suppress(RaftError):  # there is no leader, or it runs an older raftkit
+                with suppress(RaftError):  # there is no leader
                     await self._host.call(SetPriority(me, int(priority), is_own=True))
             await asyncio.sleep(in_step(self._engine.config.election_timeout_max))

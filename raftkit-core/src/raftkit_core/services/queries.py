@@ -36,6 +36,3 @@ class ThreadUse:
 
 thread_use: ContextVar[ThreadUse | None] = ContextVar("thread_use", default=None)
 """A caller sets this to learn what its query has cost."""
-
-
-__all__ = ["QueryCaller", "query_caller"]

@@ -109,7 +109,7 @@ class Skips:
                 )
                 self._core.fail(error)
                 raise error
-            else:  # Release 0.1.14 asked nobody before it skipped an entry, so this node may be the one that is right.
+            else:  # 0.1.14 has stored skips that nobody had confirmed, so this node may be the one that is right.
                 self._warn_once(f"{peer} skips entry {log_id.index}; this node has passed it, and keeps its state")
         for skip in report.skips:
             if skip.state == "pending" and skip not in self._skips and self._may_confirm(skip):

@@ -309,7 +309,7 @@ class SpaceMonitor:
             timeout = 2 * MEASURE_SECONDS * self._core.engine.config.timeout_factor
             report: SpaceReport = await self._host.ask(node, MeasureSpace(), timeout)
         except Exception as error:
-            # A slow node keeps its last limit. A node of an earlier release refuses the call and counts as unlimited.
+            # A slow node keeps its last limit. One that refuses the call counts as unlimited.
             return self._limits[node] if getattr(error, "outcome", None) == "unknown" else NO_LIMIT
         return self._core.write_limit.limit_of(node, report)
 

@@ -162,7 +162,7 @@ class Levels:
         each record in a union.
 
         The other schemas show such a type only as "metadata", and only the last of such records. That must stay so,
-        because releases up to 0.1.14 compare those schemas with their own and would report a mismatch.
+        because stores of releases up to 0.1.14 hold those schemas, and a start compares them with the code's.
         """
         if self._enters_metadata or not self._describe(self.newest_described).is_ambiguous:
             return self

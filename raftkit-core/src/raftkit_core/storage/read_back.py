@@ -1,4 +1,4 @@
-"""Reads a saved identity back, because a storage that was written for an earlier release may drop its newer fields.
+"""Reads a saved identity back, because a storage that saves it field by field may drop some.
 
 Only ``open`` returns the identity, and a handle may refuse to be opened twice. So the check needs a second handle,
 which can be made only for a storage that came from a URL.

@@ -21,7 +21,7 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
     is_held: bool = False
     is_proven: bool = False
     detailed: dict[int, str] = {}
-    """As ``known``, for the schemas of ``Levels.with_annotated_types``. Releases up to 0.1.14 do not send it."""
+    """As ``known``, for the schemas of ``Levels.with_annotated_types``."""
     stored_types: tuple[int, int] = (0, 0)
     """The number of paths in the stored types and their hash, if the code can run commands on the leader only."""
     values: dict[int, int] = {}
@@ -31,9 +31,7 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
 
     def agrees_with(self, other: CodeLevels, level: int) -> bool:
         """Whether both define ``level`` alike."""
-        if self.detailed and other.detailed:
-            return self.detailed.get(level) == other.detailed.get(level)
-        return self.known.get(level) == other.known.get(level)
+        return self.detailed.get(level) == other.detailed.get(level)
 
     @property
     def oldest(self) -> int:

@@ -39,8 +39,7 @@ class HelloRequest(msgspec.Struct, frozen=True, array_like=True):
     start: str = ""
     levels: dict[str, CodeLevels] = {}
     skipped: tuple[LogId, ...] = ()
-    """Log ids of commands that crash the state machine and that an operator has marked with ``raftkit storage skip``.
-    Release 0.1.14 sends and reads only this field, not ``skips``."""
+    """Log ids of the commands that crash the state machine, as marked with ``raftkit storage skip``."""
     skips: SkipReport | None = None
 
 

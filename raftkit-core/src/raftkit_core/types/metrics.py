@@ -146,7 +146,7 @@ class MethodStats(msgspec.Struct, kw_only=True):
     """The calls that still run although nobody waits for them."""
     runs_in: str = ""
     """Where the node runs a call now: ``loop`` for its event loop, or ``thread`` if the method is slow, or not yet
-    known to be quick. Empty before the first call, and from older nodes."""
+    known to be quick. Empty before the first call."""
 
 
 class IndexStats(msgspec.Struct, frozen=True, kw_only=True):

@@ -54,6 +54,3 @@ class CancelScope:
             self._is_requested = False
             self._is_ours = self._task.uncancel() <= self._cancelled_before
         return self._is_ours
-
-
-__all__ = ["CancelScope"]

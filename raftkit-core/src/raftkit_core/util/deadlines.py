@@ -59,6 +59,3 @@ class Deadlines:
                 first = min(waits.due for waits in pending.values())
                 if first < self.timer_at:
                     self.arm(first, loop)
-
-
-__all__ = ["Deadlines"]

@@ -55,6 +55,3 @@ def _close_all() -> None:
 
 if hasattr(os, "register_at_fork"):  # not on Windows, which has no fork
     os.register_at_fork(after_in_child=_close_all)
-
-
-__all__ = ["close_in_children", "notice_fork"]

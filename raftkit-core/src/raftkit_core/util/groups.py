@@ -53,4 +53,4 @@ def _name_group(record: logging.LogRecord) -> bool:
 name_groups_in("raftkit", "raftkit.audit", "raftkit.autopilot", "raftkit.instrument", "raftkit.runtime")
 name_groups_in("raftkit.storage", "raftkit.redis", "raftkit_core.network.calls", "raftkit_core.network.serving")
 
-__all__ = ["advice_for", "current_group", "in_group", "name_groups_in"]
+__all__ = ["current_group", "in_group"]

@@ -75,6 +75,3 @@ async def _close_after(reading: asyncio.Future[Any] | None, batches: AsyncGenera
     if reading is not None:
         await asyncio.wait([reading])
     await batches.aclose()
-
-
-__all__ = ["LastingWatch"]

@@ -25,6 +25,3 @@ def refuse_secret_as_path(path: Path | str, setting: str) -> None:
         raise ConfigError(
             f"{setting} takes the name of a file, but got a token itself", hint="name the file that contains the token"
         )
-
-
-__all__ = ["refuse_secret_as_path"]

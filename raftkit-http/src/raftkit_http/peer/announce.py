@@ -235,5 +235,5 @@ async def send_announcement(
         return decoded
     raise Unreachable(
         f"{address.url} takes no announcements (HTTP status {response.status}):"
-        " it is starting, runs an older raftkit, or is not a peer address"
+        " it is starting, or is not a peer address"
     )

@@ -2,8 +2,8 @@
 
 Each group has its own control connection, on which the nodes have identified themselves. The accepting node gives each
 such connection a random *ticket*. One frame on any of the connections may then carry whole heartbeats for the others,
-each with its ticket, and the receiver treats them as if they had come on those connections. A node of 0.1.14 gives no
-tickets. A heartbeat that gets no response this way is sent again alone, so combining never changes an outcome.
+each with its ticket, and the receiver treats them as if they had come on those connections. A heartbeat that gets no
+response this way is sent again alone, so combining never changes an outcome.
 """
 
 from __future__ import annotations

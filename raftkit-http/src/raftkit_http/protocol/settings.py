@@ -227,7 +227,7 @@ def parse_peer_address(peer: str, *, scheme: Scheme | None = None, networks: tup
 
 
 def with_port(address: str) -> str:
-    """Add the default port, which older nodes need: ``https://n1`` becomes ``https://n1:443``. Any other text is
+    """Add the default port: ``https://n1`` becomes ``https://n1:443``. Any other text is
     returned unchanged."""
     try:
         return _read_address(address, what="address").url

@@ -60,7 +60,7 @@ class PolicyStore:
 
     async def _write(self, command: SetPolicy | SetBarred, timeout: float) -> None:
         if self._core.worker.system.level(SYSTEM_MACHINE) < AUTOPILOT_LEVEL:
-            return  # autopilot cannot be on, and older members would not know the command
+            return  # autopilot cannot be on
         self._writes += 1
         try:
             await self._core.propose(system_payload(command), timeout)

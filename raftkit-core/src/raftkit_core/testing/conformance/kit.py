@@ -81,13 +81,13 @@ class ConformanceKit:
     """Set it to True if the adapter writes only to files below ``folder``, through Python's ``os`` or
     ``sqlite3.connect``. Then the kit simulates power losses, and crashes in the middle of a write.
     """
-    syncs_at_open: bool = False
-    """Set it to True if ``open`` syncs what it finds. Otherwise data that is lost by a kill, a start and then a power
-    loss does not fail its case, but is reported as not shown.
+    syncs_at_open: bool = True
+    """Set it to False while ``open`` does not yet sync what it finds. Data that is lost by a kill, a start and then a
+    power loss then does not fail its case, but is reported as not shown.
     """
-    written_for: str = "0.1.19"
-    """The release of raftkit whose contract the adapter keeps. A violation of what a later release has added does not
-    fail its case, even with ``strict``, but is reported as not shown.
+    written_for: str | None = None
+    """A release of raftkit, such as ``"0.1.19"``. A violation of what a later release has added to the contract then
+    does not fail its case, even with ``strict``, but is reported as not shown. By default, the whole contract counts.
     """
     strict: bool = False
     """Set it to True to fail each case that applies to the adapter but lacks its hook. A case that this computer cannot
@@ -199,9 +199,8 @@ class ConformanceKit:
     def _require_since(self, release: str, what: str, fault: str | None) -> None:
         """Assert that there is no ``fault``, unless the adapter is older than ``release``, which has added ``what``."""
         __tracebackhide__ = True
-        written_for, added_in = (list(map(int, re.findall(r"\d+", each))) for each in (self.written_for, release))
-        if fault is not None and written_for < added_in:
-            not_shown(f'that {what}, because {fault}; then set written_for = "{release}"')
+        if fault is not None and self.written_for is not None and _numbers(self.written_for) < _numbers(release):
+            not_shown(f"that {what}, because {fault}; fix that, and remove written_for")
         assert fault is None, fault
 
     @contextmanager
@@ -420,6 +419,10 @@ def same_bytes(found: bytes, expected: bytes) -> bool:
     In CI, pytest would explain a difference byte by byte, which takes minutes for a snapshot.
     """
     return found == expected
+
+
+def _numbers(release: str) -> list[int]:
+    return list(map(int, re.findall(r"\d+", release)))
 
 
 __all__ = ["ConformanceKit", "PowerSwitch"]
