@@ -17,6 +17,7 @@ from raftkit_core.errors import BadAdapterUrl, ConfigError, UnknownOption
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_size_bytes
+from raftkit_core.util.hosts import is_loopback
 
 OPTIONS = ("advertise", "advertise_clients", "clients", "etcd_api", "insecure", "snapshot_rate")
 SNAPSHOT_RATE_MIN = 1024 * 1024
@@ -46,12 +47,7 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def is_loopback(self) -> bool:
-        if self.host == "localhost":
-            return True
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return False
+        return is_loopback(self.host)
 
     @property
     def is_wildcard(self) -> bool:

@@ -43,6 +43,7 @@ from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.ids import MAX_FRAME_BYTES
 from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse, VoteRequest
+from raftkit_core.util.hosts import is_loopback
 
 ENDINGS = ["reset", "close", "garbage"]
 LARGE_KINDS = ["append", "snapshot", "response"]
@@ -79,7 +80,7 @@ class NetworkConnectionCases(NetworkServingCases):
         async with self.pair() as p:
             address, relay = urlsplit(p.address.peer), None
             try:
-                if address.hostname in ("127.0.0.1", "::1", "localhost") and address.port:
+                if address.hostname and is_loopback(address.hostname) and address.port:
                     relay = Relay(address.hostname.replace("localhost", "127.0.0.1"), address.port)
                     peer = p.address.peer.replace(f":{address.port}", f":{await relay.listen()}", 1)
                     p.address = msgspec.structs.replace(p.address, peer=peer)

@@ -43,6 +43,7 @@ from raftkit_core.types.messages import (
     ForwardRequest,
     Success,
 )
+from raftkit_core.util.hosts import is_loopback
 
 
 class ClientApiRecorder(RaftNetworkFactory):
@@ -178,7 +179,7 @@ class NetworkServingCases(NetworkCase):
         """They connect to the port of the case's own transport: one stays silent, others send what is not a message."""
         async with self.pair() as p:
             address, strangers = urlsplit(p.address.peer), []
-            if address.hostname not in ("127.0.0.1", "::1", "localhost") or not address.port:
+            if not is_loopback(address.hostname) or not address.port:
                 pytest.skip("this transport has no port on this host")
             try:
                 for garbage in (b"", b"\xff" * 2000, b"\xff\xfe \0 x\n", b"\n", b"GET / HTTP/1.0\r\n\r\n"):
