@@ -15,11 +15,12 @@ import msgspec
 
 from raftkit_core.errors import BadAdapterUrl, ConfigError, UnknownOption
 from raftkit_core.plugins.url import AdapterUrl
+from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_size_bytes
 from raftkit_core.util.hosts import is_loopback
 
-OPTIONS = ("advertise", "advertise_clients", "clients", "etcd_api", "insecure", "snapshot_rate")
+OPTIONS = ("advertise", "advertise_clients", "clients", "default_group", "etcd_api", "insecure", "snapshot_rate")
 SNAPSHOT_RATE_MIN = 1024 * 1024
 """The lowest ``snapshot_rate`` in bytes per second, so that each chunk arrives within
 ``install_snapshot_timeout_ms``."""
@@ -62,7 +63,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
 
     ``advertise`` is None if the listen address is advertised. ``clients`` is None if clients use the same address as
     peers. ``snapshot_rate`` limits all snapshots that this node sends together, in bytes per second.
-    ``etcd_api`` also serves etcd's v3 JSON API to clients.
+    ``etcd_api`` also serves etcd's v3 JSON API to clients. ``default_group`` serves the requests that name no group.
     """
 
     listen: Address
@@ -72,6 +73,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
     security: Security = Security()
     snapshot_rate: int | None = None
     etcd_api: bool = False
+    default_group: str = DEFAULT_GROUP
 
     @classmethod
     def parse(cls, url: str, security: Security | None = None) -> HttpSettings:
@@ -103,6 +105,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
             security=security,
             snapshot_rate=_read_rate(options.get("snapshot_rate")),
             etcd_api=_read_flag(options, "etcd_api"),
+            default_group=options.get("default_group", DEFAULT_GROUP),
         )
         settings._check()
         return settings
@@ -120,6 +123,8 @@ class HttpSettings(msgspec.Struct, frozen=True):
         return tuple(ipaddress.ip_network(text) for text in self.security.peer_networks)
 
     def _check(self) -> None:
+        if not self.default_group:
+            raise BadAdapterUrl("the option default_group of the network URL names no group")
         if self.advertise_clients is not None and self.clients is None:
             raise ConfigError("advertise_clients has no meaning without clients=…: a second listener for them")
         for listen, advertise, name in (
