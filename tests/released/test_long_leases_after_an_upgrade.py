@@ -5,7 +5,7 @@ import time
 
 import clean_commands
 import pytest
-from mixed_cluster import SEGMENTS, TODAY, Release, founded, lead, start_all, started, stop_all
+from mixed_cluster import SEGMENTS, TODAY, Release, lead, ready, start_all, started, stop_all
 
 from raftkit_core.types.keys import KeyRange, Range
 from raftkit_http import Client
@@ -48,7 +48,7 @@ async def test_no_lease_ends_early_and_all_end_although_the_leader_changes(old_p
         return len(present)
 
     with started(tmp_path, *[Release(old_python)] * 3, storage=SEGMENTS) as cluster:
-        await founded(cluster, old_python)
+        await ready(cluster)
         promised = dict.fromkeys((f"ttl/{number}" for number in range(LEASES)), time.monotonic() + TTL)
         clean_commands.run(old_python, "-c", WRITER, *cluster.addresses, cwd=tmp_path, seconds=120)
         await stop_all(cluster)

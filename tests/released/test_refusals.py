@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from mixed_cluster import SEGMENTS, TODAY, Release, founded, lead, start, started
+from mixed_cluster import SEGMENTS, TODAY, Release, lead, ready, start, started
 from waiting import eventually
 
 from raftkit_core.errors import LevelTooLow, Unreachable
@@ -14,10 +14,11 @@ pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 async def test_an_old_peer_is_logged_once_and_stops_no_node(python_0_1_20, tmp_path):
     with started(tmp_path, *[Release(python_0_1_20)] * 3, storage=SEGMENTS) as cluster:
-        await founded(cluster, python_0_1_20)
+        await ready(cluster)
         for node_id in ("n1", "n2"):
             await cluster.nodes[node_id].stop()
             start(cluster, node_id, Release(TODAY))
+        await ready(cluster, "n1", "n2")
         async with Client([cluster.urls["n1"], cluster.urls["n2"]], discover=False, timeout=60) as client:
             await client.kv_put("k", b"v")
 
@@ -42,7 +43,7 @@ async def test_a_client_writes_nothing_to_an_old_node(python_0_1_21, tmp_path):
             client.kv_put("k", b"v")
 
     with started(tmp_path, Release(python_0_1_21), storage=SEGMENTS) as cluster:
-        await founded(cluster, python_0_1_21)
+        await ready(cluster)
         async with Client(cluster.addresses, timeout=3) as client:
             for write in client.kv_put("k", b"v"), asyncio.to_thread(write_blocking):
                 with pytest.raises(Unreachable, match=r"0\.1\.21 or older") as refused:
@@ -50,6 +51,7 @@ async def test_a_client_writes_nothing_to_an_old_node(python_0_1_21, tmp_path):
                 assert "upgrade the nodes first" in refused.value.hint
         await cluster.nodes["n1"].stop()
         start(cluster, "n1", Release(TODAY))
+        await ready(cluster)
         async with Client(cluster.addresses, timeout=60) as client:
             assert await client.kv_get("k") is None
 

@@ -5,7 +5,7 @@ from uuid import uuid4
 
 import aiohttp
 import pytest
-from mixed_cluster import SEGMENTS, TODAY, Release, founded, lead, start_all, started, stop_all
+from mixed_cluster import SEGMENTS, TODAY, Release, lead, ready, start_all, started, stop_all
 
 from raftkit_http import Client
 
@@ -41,7 +41,7 @@ async def test_a_retry_gets_its_first_result_at_every_step_of_the_upgrade(old_py
                 assert await send(url, serial, order | {"item": "nut"}) == "SERIAL_REUSED"
 
     with started(tmp_path, *[Release(old_python, machine)] * 3, storage=SEGMENTS) as cluster:
-        await founded(cluster, old_python)
+        await ready(cluster)
         async with aiohttp.request("POST", f"{cluster.addresses[0]}/v1/sessions", json={"ttl_ms": 300_000}) as opened:
             session = (await opened.json())["data"]["session"]
         await write_and_resend_all()

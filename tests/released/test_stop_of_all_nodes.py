@@ -2,7 +2,7 @@
 
 import clean_commands
 import pytest
-from mixed_cluster import TODAY, Release, founded, start, started, stop_all, storage_of
+from mixed_cluster import TODAY, Release, ready, start, started, stop_all, storage_of
 from old_version import RELEASES
 
 from raftkit_http import Client
@@ -28,7 +28,7 @@ asyncio.run(write())
 @pytest.mark.parametrize("version", RELEASES)
 async def test_two_nodes_serve_all_data_and_the_third_catches_up(version, old_python, machine, tmp_path):
     with started(tmp_path, *[Release(old_python, machine)] * 3, storage=storage_of(version)) as cluster:
-        await founded(cluster, old_python)
+        await ready(cluster)
         printed = clean_commands.run(old_python, "-c", WRITER, *cluster.addresses, cwd=tmp_path, seconds=120)
         written = [(f"key/{number:03}", b"%d" % number, int(line)) for number, line in enumerate(printed.split())]
         assert len(written) == KEYS
