@@ -34,7 +34,7 @@ class Note:
     extra: Any = b"no text"
 
 
-class OnEveryNode(Replicated, name="office/1"):
+class OnEveryNode(Replicated, name="office/1", run_on="all"):
     bookings: dict[int, Booking]
     stock: Counter[str]
     seats: dict[Seat, UUID]

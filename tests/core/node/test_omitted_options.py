@@ -1,4 +1,5 @@
-"""A node that names no storage opens the log of its folder, and a class that names no ``run_on`` is told of it."""
+"""A node that names no storage opens the log of its folder, and a class that is not deterministic is told of
+``run_on``."""
 
 import asyncio
 import inspect
@@ -143,21 +144,9 @@ class Heir(Everywhere):
     pass
 
 
-class OnLeader(Silent, run_on="leader"):
-    pass
-
-
-@pytest.mark.parametrize(("kind", "warnings"), [(Silent, 1), (Everywhere, 0), (Heir, 0), (OnLeader, 0)])
-async def test_a_lone_node_warns_at_its_first_start_if_run_on_is_omitted(kind, warnings, tmp_path, caplog):
-    async with opened(tmp_path, state_machine=kind) as raft:
-        await raft.initialize(["n1"])
-    async with opened(tmp_path, state_machine=kind):
-        assert caplog.text.count('run_on="leader"') == warnings
-
-
 def test_a_rehearsal_names_run_on():
     with pytest.raises(AssertionError, match='run_on="leader"'):
-        rehearse(Silent).add().result()
+        rehearse(Everywhere).add().result()
 
 
 async def test_a_replay_that_differs_names_run_on(tmp_path, caplog):

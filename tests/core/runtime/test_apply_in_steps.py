@@ -21,7 +21,7 @@ from raftkit_core.types.kv import Put
 pytestmark = pytest.mark.virtual_time
 
 
-class Orders(Replicated, name="orders/1"):
+class Orders(Replicated, name="orders/1", run_on="all"):
     count: int = 0
 
     @command
@@ -121,7 +121,7 @@ class Row(pydantic.BaseModel):
     id: int
 
 
-class Loader(Replicated, name="loader/1"):
+class Loader(Replicated, name="loader/1", run_on="all"):
     @command
     def load(self, rows: list[Row]) -> None:
         block(0.3)

@@ -169,7 +169,7 @@ async def test_a_retry_of_an_applied_write_gets_its_result_on_a_full_disk(disks)
                 await leader.write(Put("k", b"v"), session=SessionSerial(session.ref, 2))
 
 
-class Documents(Replicated):
+class Documents(Replicated, run_on="all"):
     texts: dict[str, str]
 
     @command

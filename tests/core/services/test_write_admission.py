@@ -18,7 +18,7 @@ class Guest(pydantic.BaseModel):
     name: str
 
 
-class Hotel(Replicated, name="hotel/1"):
+class Hotel(Replicated, name="hotel/1", run_on="all"):
     rooms: list[int]
 
     @command

@@ -100,7 +100,7 @@ async def test_methods_are_shown_and_called_only_with_a_fitting_token(tmp_path: 
             await client.call_command("add", {"item": "bolt"})
 
 
-class Basket(Replicated):
+class Basket(Replicated, run_on="all"):
     """Its methods look like those of ``Catalogue``."""
 
     @command

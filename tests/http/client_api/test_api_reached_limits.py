@@ -64,7 +64,7 @@ async def test_a_follower_reports_the_limits_of_its_own_server(what, caplog):
         await check_reported(node.raft, what, caplog, USES[what](node))
 
 
-class Alarm(Replicated):
+class Alarm(Replicated, run_on="all"):
     @command
     def set(self) -> None:
         self.after(seconds=3600, key="alarm").clear()

@@ -22,7 +22,7 @@ class Refused(Exception):
     pass
 
 
-class Office(Replicated, name="office/1"):
+class Office(Replicated, name="office/1", run_on="all"):
     seats: dict[str, int]
 
     @command

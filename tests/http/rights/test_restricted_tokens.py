@@ -169,7 +169,7 @@ async def test_a_machine_without_keys_or_methods_is_closed_to_restricted_tokens(
         assert [(await node.ask(who, "POST", "/v1/write", sale)).status for who in ("mine", "write")] == [403, 200]
 
 
-class Office(Replicated):
+class Office(Replicated, run_on="all"):
     mine: WorkQueue[str]
     theirs: WorkQueue[str]
 
@@ -203,7 +203,7 @@ class Floor(Part):
     jobs: LoggedQueue
 
 
-class Factory(Replicated):
+class Factory(Replicated, run_on="all"):
     jobs: WorkQueue[str]
     others: WorkQueue[str]
     floor: Floor

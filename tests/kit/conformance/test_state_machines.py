@@ -72,7 +72,7 @@ class TestSimpleStateMachine(StateMachineConformance):
         return [Transfer("a", "b", 90)], Transfer("a", "b", 20)
 
 
-class Ledger(Replicated, name="ledger/1"):
+class Ledger(Replicated, name="ledger/1", run_on="all"):
     """Like ``Bank``, but a replicated object that changes its state in place."""
 
     accounts: dict[str, list[int]]

@@ -41,7 +41,7 @@ class Label:
 LABEL = {"tags": ["new", "small", "red"]}
 
 
-class Workshop(Replicated, name="workshop/1"):
+class Workshop(Replicated, name="workshop/1", run_on="all"):
     """A ledger that counts how often each entry was written, timers, and both recipes."""
 
     entries: dict[str, int]

@@ -16,7 +16,7 @@ class Line:
     weight: float
 
 
-class BudgetOnEveryNode(Replicated, name="budget/1"):
+class BudgetOnEveryNode(Replicated, name="budget/1", run_on="all"):
     forecasts: dict[int, Forecast]
     lines: dict[int, Line]
     corrected: dict[int, Line]

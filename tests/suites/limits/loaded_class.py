@@ -25,7 +25,7 @@ class Record:
     name: str
 
 
-class OnEveryNode(Replicated, name="loaded/1"):
+class OnEveryNode(Replicated, name="loaded/1", run_on="all"):
     models: dict[int, Model]
     wide: dict[int, Wide]
     records: dict[int, Record]

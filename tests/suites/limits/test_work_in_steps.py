@@ -33,7 +33,7 @@ class Traced(pydantic.BaseModel):
         return number
 
 
-class Shelf(Replicated, name="shelf/1"):
+class Shelf(Replicated, name="shelf/1", run_on="all"):
     rows: dict[int, Model]
     order: list[str]
 

@@ -19,7 +19,7 @@ from raftkit_core.types.soundness import flaws
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
-class Tally(Replicated, name="tally/1"):
+class Tally(Replicated, name="tally/1", run_on="all"):
     total: int = 0
     step: ClassVar[int] = 1
 

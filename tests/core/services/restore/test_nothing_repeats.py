@@ -16,7 +16,7 @@ from raftkit_core.types.session import SessionSerial
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
-class Desk(Replicated, name="desk/1"):
+class Desk(Replicated, name="desk/1", run_on="all"):
     tickets: dict[int, str]
 
     @command
