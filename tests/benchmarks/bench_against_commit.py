@@ -148,7 +148,9 @@ if __name__ == "__main__":
     flags = [flag for flag in FLAGS if flag in sys.argv]
     if sys.argv[1:2] == ["--serve"]:
         with tempfile.TemporaryDirectory() as data:
-            machine = records_class() if "--records" in flags else dict_class() if "--class" in flags else "kv"
+            machine = (
+                records_class() if "--records" in flags else dict_class(run_on="all") if "--class" in flags else "kv"
+            )
             if "--leader" in flags:
                 machine = dict_class(run_on="leader")
             asyncio.run(serve(int(sys.argv[2]), machine, "sqlite:raft.db" if "--durable" in flags else "memory:", data))

@@ -27,7 +27,7 @@ FILL_BATCH = 1000
 STEADY_RATE = 500
 
 
-class Table(Replicated):
+class Table(Replicated, run_on="all"):
     rows: dict[str, bytes]
 
     @command

@@ -29,7 +29,7 @@ class Cash(BaseModel):
     kind: Literal["cash"]
 
 
-class Everywhere(Replicated, name="till/1"):
+class Everywhere(Replicated, name="till/1", run_on="all"):
     cents: int
 
     @command

@@ -161,4 +161,6 @@ def class_with(places, **options):
         load.__annotations__ = {"rows": list[kind], "return": None}
         members[f"load_{name}"] = command(load)
     members["__module__"] = __name__
-    return new_class("Places", (Replicated,), {"name": "places/1", **options}, lambda space: space.update(members))
+    return new_class(
+        "Places", (Replicated,), {"name": "places/1", "run_on": "all", **options}, lambda space: space.update(members)
+    )

@@ -208,7 +208,7 @@ class Refused(Exception):
         self.price, self.attempts = price, 2
 
 
-class OnEveryNode(Replicated, name="every-type/1"):
+class OnEveryNode(Replicated, name="every-type/1", run_on="all"):
     count: int = 0
     untouched: int = 5
     colour: Colour = Colour.RED

@@ -14,7 +14,7 @@ class Order(msgspec.Struct):
     id: UUID = msgspec.field(default_factory=uuid4)
 
 
-class Everywhere(Replicated, name="orders/1"):
+class Everywhere(Replicated, name="orders/1", run_on="all"):
     count: int
 
     @command

@@ -25,7 +25,7 @@ class Loan:
     time_ms: int
 
 
-class Lending(Replicated, name="lending/1"):
+class Lending(Replicated, name="lending/1", run_on="all"):
     books: dict[str, Book]
     by_reader: dict[str, dict[str, int]]
     loans: list[Loan]

@@ -74,7 +74,7 @@ def shown(value: Any) -> Any:
     return [shown(each) for each in value] if isinstance(value, list) else repr(value)
 
 
-class Shop(Replicated, name="shop/1"):
+class Shop(Replicated, name="shop/1", run_on="all"):
     orders: dict[str, Order]
     numbers: dict[str, int]
     reminded: deque[str]

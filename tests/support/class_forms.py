@@ -1,4 +1,4 @@
-"""Runs a test with both forms of a replicated class. Where their code is the same, use only ``run_on="leader"``."""
+"""Runs a test with both forms of a replicated class. Where their code is the same, use only the default one."""
 
 import types
 

@@ -37,7 +37,7 @@ class Undone(Exception):
     pass
 
 
-class Ledger(Replicated):
+class Ledger(Replicated, run_on="all"):
     entries: deque[Entry]
 
     @command
@@ -54,7 +54,7 @@ class Ledger(Replicated):
         raise Undone(self.entries.popleft())
 
 
-class LargeQueue(WorkQueue[Entry]):
+class LargeQueue(WorkQueue[Entry], run_on="all"):
     max_jobs: int = 2_000_000
 
     @command
@@ -68,7 +68,7 @@ class LargeQueue(WorkQueue[Entry]):
         raise Undone(delivery and self.ack(delivery.receipt).result())
 
 
-class LargeCache(ExpiringDict[int, Entry]):
+class LargeCache(ExpiringDict[int, Entry], run_on="all"):
     max_keys: int = 2_000_000
 
     @command

@@ -17,7 +17,7 @@ from raftkit_core.testing.cluster import memory_cluster
 SEEDS = seeds(6)
 
 
-class App(Replicated):
+class App(Replicated, run_on="all"):
     cache: ExpiringDict[tuple[str, int], list[int]]
 
 
@@ -74,7 +74,7 @@ def test_the_timer_of_an_equal_key_does_not_remove_a_renewed_one():
 
 
 def test_limits_are_refused_by_name():
-    class Small(ExpiringDict[str, int]):
+    class Small(ExpiringDict[str, int], run_on="all"):
         max_keys: int = 1
 
     small = Small(Driven(Small))

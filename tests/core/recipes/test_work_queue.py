@@ -29,7 +29,7 @@ class Job:
     number: int
 
 
-class App(Replicated):
+class App(Replicated, run_on="all"):
     jobs: WorkQueue[Job]
 
 
@@ -140,7 +140,7 @@ async def test_random_operations_agree_with_a_model(seed):
 
 
 def test_limits_and_bad_arguments_are_refused_by_name(monkeypatch):
-    class Small(WorkQueue[int]):
+    class Small(WorkQueue[int], run_on="all"):
         max_jobs: int = 1
 
     monkeypatch.setattr(work_queue, "MAX_WAITERS", 2)
@@ -186,7 +186,7 @@ def test_a_subclass_keeps_its_own_meaning_of_cancel():
         def cancel(self, reason: str) -> str:
             return reason
 
-    class WithCommand(WorkQueue[int], Refunds):
+    class WithCommand(WorkQueue[int], Refunds, run_on="all"):
         pass
 
     class WithAttribute(WorkQueue[int]):
@@ -227,7 +227,7 @@ async def test_cancel_is_refused_at_the_level_of_0_1_14_and_lets_the_next_one_be
 
 
 def test_cancel_is_no_part_of_the_description_that_nodes_compare():
-    class Later(Replicated, new_in={2: ["jobs"]}):
+    class Later(Replicated, new_in={2: ["jobs"]}, run_on="all"):
         jobs: WorkQueue[Job]
 
     described = Levels.of(machine_type(Later)()).description(2)

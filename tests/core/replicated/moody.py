@@ -10,7 +10,7 @@ from raftkit_core import Replicated, command, query
 from raftkit_core.replicated.machine import machine_type
 
 
-class Account(Replicated, name="account/1"):
+class Account(Replicated, name="account/1", run_on="all"):
     balance: int = 100
     rate: Decimal = Decimal(1)
     limit: ClassVar[int] = 50

@@ -10,6 +10,7 @@ from collections import deque
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import reduce
+from inspect import signature
 from operator import or_
 from pathlib import Path
 from random import Random
@@ -20,6 +21,9 @@ import msgspec
 import pydantic
 
 from raftkit_core import Replicated, command, query
+
+ON_EVERY_NODE = {"run_on": "all"} if "run_on" in signature(Replicated.__init_subclass__).parameters else {}
+"""0.1.14 runs these programs too, and knows no other way."""
 
 REQUIRED, RANDOM_ID = "required", "a random id"
 FUTURE, PAST = datetime(2200, 1, 1, tzinfo=UTC), datetime(2000, 1, 1, tzinfo=UTC)
@@ -191,7 +195,10 @@ class Release:
         annotations |= {name: dict[str, self.annotation(each)] for name, each in design.others.items()}
         members = {each.__name__: command(each) for each in (put, put_later, change)}
         self.app = type(
-            "App", (Replicated,), {"__annotations__": annotations, **members, "everything": query(everything)}
+            "App",
+            (Replicated,),
+            {"__annotations__": annotations, **members, "everything": query(everything)},
+            **ON_EVERY_NODE,
         )
 
     def annotation(self, type_):

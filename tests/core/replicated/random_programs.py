@@ -12,6 +12,7 @@ from collections import Counter, OrderedDict, abc, defaultdict, deque
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from inspect import signature
 from pathlib import Path, PurePath
 from random import Random
 from typing import (
@@ -38,6 +39,8 @@ from raftkit_core import Replicated, command, query
 from raftkit_core.errors import ConfigError
 
 T = TypeVar("T")
+ON_EVERY_NODE = {"run_on": "all"} if "run_on" in signature(Replicated.__init_subclass__).parameters else {}
+"""Releases up to 0.1.14 run these programs too, and know no other way."""
 
 
 class Colour(enum.StrEnum):
@@ -541,7 +544,7 @@ def random_class(random, has_added=False):
     try:
         if has_added and random.random() < 0.5:  # 0.1.13 also imports this module, and has no Part
             members = {"__annotations__": {"inner": type("Inner", (raftkit_core.Part,), members)}}
-        return type("App", (Replicated,), members), root, firsts
+        return type("App", (Replicated,), members, **ON_EVERY_NODE), root, firsts
     except ConfigError as error:
         if "has records as keys" not in error.message:
             raise

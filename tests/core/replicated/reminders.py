@@ -7,7 +7,7 @@ import time
 from raftkit_core import Replicated, command, query
 
 
-class Reminders(Replicated, name="reminders/1"):
+class Reminders(Replicated, name="reminders/1", run_on="all"):
     fired: list[tuple[str, int]]
     """The name and the cluster time of each firing."""
     ends: dict[str, int]
@@ -62,7 +62,7 @@ class Reminders(Replicated, name="reminders/1"):
         return self.timer_due_ms(name)
 
 
-class Crowd(Replicated, name="crowd/1"):
+class Crowd(Replicated, name="crowd/1", run_on="all"):
     fired: int
     called: set[int]
 

@@ -292,7 +292,7 @@ def test_a_model_with_a_field_that_cannot_be_stored_is_refused():
 
     with pytest.raises(ConfigError, match="msgspec does not know SecretStr"):
 
-        class Logins(Replicated):
+        class Logins(Replicated, run_on="all"):
             last: Login | None
 
 
@@ -306,7 +306,7 @@ def test_raftkit_does_not_import_pydantic():
 
 
 def ledger(entry, **options):
-    class Ledger(Replicated, name="ledger/1", **options):
+    class Ledger(Replicated, name="ledger/1", run_on="all", **options):
         entries: deque[entry]
 
         @command

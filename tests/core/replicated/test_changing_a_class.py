@@ -256,7 +256,7 @@ async def test_the_line_to_put_back_hides_a_secret(imported):
 # --- check deploy, and the recipes ------------------------------------------------------------------------------------
 
 
-class Tally(Replicated):
+class Tally(Replicated, run_on="all"):
     count: int
     price: Decimal = Decimal("2.50")  # only the detailed schema shows such a default
 

@@ -34,7 +34,7 @@ class Visit:
     day: date
 
 
-class Diary(Replicated):
+class Diary(Replicated, run_on="all"):
     visits: dict[date, Visit]
 
     @command

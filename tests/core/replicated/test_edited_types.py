@@ -27,7 +27,7 @@ from raftkit_core.testing.conformance.machine_case import chunks_of, meta_at, st
 def holding(type_, **options):
     """A class with one attribute and one parameter of ``type_``."""
 
-    class Box(Replicated, name="box/1", **options):
+    class Box(Replicated, name="box/1", run_on="all", **options):
         values: list[type_]
 
         @command
@@ -178,7 +178,7 @@ class Larger(WorkQueue[int]):
 
 
 def limited(queue, first):
-    class Limits(Replicated, name="limits/1"):
+    class Limits(Replicated, name="limits/1", run_on="all"):
         jobs: queue
         limit: int = first
         fee: Decimal = Decimal(first)
@@ -207,7 +207,7 @@ async def test_a_limit_follows_the_class_until_a_command_assigns_it():
 # --- the log after the snapshot ---------------------------------------------------------------------------------------
 
 
-class Adding(Replicated, name="box/1"):
+class Adding(Replicated, name="box/1", run_on="all"):
     values: list[int]
 
     @command

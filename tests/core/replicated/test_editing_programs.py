@@ -21,7 +21,7 @@ RAFTKIT = str(Path(sys.executable).with_name("raftkit"))
 GREETER = """
 from raftkit_core import Replicated, command, query
 
-class Greeter(Replicated):
+class Greeter(Replicated, run_on="all"):
     said: list[str]
 
     @command

@@ -473,7 +473,7 @@ async def test_a_key_type_that_cannot_be_restored_is_refused_at_definition(kind,
 
 
 @pytest.mark.parametrize(
-    "options", [{"run_on": "follower"}, {"since": 2}, {"run_on": "leader", "since": 0}, {"run_on": "all", "since": 2}]
+    "options", [{"run_on": "follower"}, {"since": 0}, {"run_on": "leader", "since": 0}, {"run_on": "all", "since": 2}]
 )
 async def test_wrong_options_are_refused(options):
     with pytest.raises(ConfigError, match=r"App has (run_on|since)="):
@@ -486,14 +486,14 @@ async def test_a_part_that_runs_on_the_leader_needs_such_a_holder():
 
     with pytest.raises(ConfigError, match='part with run_on="leader"'):
 
-        class Game(Replicated):
+        class Game(Replicated, run_on="all"):
             dice: Dice
 
 
 # --- timers -----------------------------------------------------------------------------------------------------------
 
 
-class Alarms(Replicated):
+class Alarms(Replicated, run_on="all"):
     rung: list[Any]
 
     @command
@@ -555,7 +555,7 @@ async def test_a_timer_whose_effect_is_refused_is_parked_and_changes_nothing():
     assert leader.app.sizes().result() == (0, 0)
 
 
-class Swapper(Replicated):
+class Swapper(Replicated, run_on="all"):
     first: dict[int, dict[int, int]]
     second: dict[int, dict[int, int]]
 

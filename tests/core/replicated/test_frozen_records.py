@@ -26,7 +26,7 @@ def reader_of(request, monkeypatch):
     def store(record):
         kind, seen = type(record), []
 
-        class Table(Replicated):
+        class Table(Replicated, run_on="all"):
             by_key: dict[int, kind]
             listed: list[kind]
 

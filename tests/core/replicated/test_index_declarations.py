@@ -208,7 +208,7 @@ def test_other_wrong_arguments_are_refused(options, message):
 def test_the_class_must_run_on_the_leader(base):
     with pytest.raises(ConfigError, match=r"Everywhere\.by_id") as refused:
 
-        class Everywhere(base):
+        class Everywhere(base, run_on="all"):
             rows: dict[int, int] = field(default_factory=dict)
             by_id = index(rows)
 

@@ -26,7 +26,7 @@ def edit(rows, keys):
     rows.update({key: len(rows) for key in reversed(keys)})
 
 
-class Table(Replicated):
+class Table(Replicated, run_on="all"):
     rows: dict[int, int]
 
     @command
@@ -126,7 +126,7 @@ async def test_the_hint_for_too_large_an_argument_is_to_split_it(kind):
 def test_a_commit_of_wide_records_takes_more_steps(width, pauses):
     row = make_dataclass("Row", [(f"f{number}", int, 0) for number in range(width)])
 
-    class Sheet(Replicated):
+    class Sheet(Replicated, run_on="all"):
         rows: dict[int, row]
 
         @command

@@ -264,8 +264,8 @@ async def test_a_record_inside_a_model_may_be_renamed_or_gain_a_field(name, adde
 # --- rehearse and check_upgrade ---------------------------------------------------------------------------------------
 
 
-def counter(**options):
-    class Counter(Replicated, **options):
+def counter(run_on="all", **options):
+    class Counter(Replicated, run_on=run_on, **options):
         count: int
 
         @command
@@ -324,7 +324,7 @@ def test_check_upgrade_finds_stored_keys_that_need_their_code():
         def __post_init__(self):
             object.__setattr__(self, "area", self.width**2)
 
-    class Sizes(Replicated):
+    class Sizes(Replicated, run_on="all"):
         sizes: dict[str, set[Size]]
 
         @command
@@ -344,7 +344,7 @@ def test_check_upgrade_says_how_to_switch_a_class():
         app.add().result()
 
     check_upgrade(counter(), counter(run_on="leader", since=2), add)
-    with pytest.raises(AssertionError, match=r'on every node; declare the class with run_on="leader", since=2'):
+    with pytest.raises(AssertionError, match=r'every node has run .* write run_on="leader", since=2'):
         check_upgrade(counter(), counter(run_on="leader"), add)
     for new in (counter(run_on="leader"), counter(new_in={2: []})):
         with pytest.raises(AssertionError, match=r'on the leader; declare the class with run_on="leader", since=2'):

@@ -60,7 +60,7 @@ class Row:
     tags: list[int]
 
 
-class Books(Replicated):
+class Books(Replicated, run_on="all"):
     version: int
     amounts: dict[int, int]
     rows: dict[int, Row]

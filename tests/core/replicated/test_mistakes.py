@@ -21,7 +21,7 @@ from raftkit_core.testing.cluster import memory_cluster
 SPAN = timedelta(seconds=5)
 
 
-class App(Replicated):
+class App(Replicated, run_on="all"):
     cache: ExpiringDict[str, int]
     jobs: WorkQueue[str]
     total: int

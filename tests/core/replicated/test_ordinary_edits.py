@@ -43,7 +43,7 @@ class Booking:
     remark: str
     status: Status = Status.HELD
 
-class Ledger(Replicated):
+class Ledger(Replicated, run_on="all"):
     """Seats and what was paid for them."""
 
     bookings: dict[str, Booking]
@@ -115,8 +115,8 @@ EDITS = {
     "helper in another module": {"// 100": "// 10"},
 }
 RENAMINGS = {
-    "renamed class": {"class Ledger(Replicated)": "class Books(Replicated)"},
-    "added name": {"class Ledger(Replicated)": 'class Ledger(Replicated, name="ledger/1")'},
+    "renamed class": {"class Ledger(Replicated": "class Books(Replicated"},
+    "added name": {"class Ledger(Replicated": 'class Ledger(Replicated, name="ledger/1"'},
 }
 CONTRADICTIONS = {
     "stored text to int": {"remark: str": "remark: int"},
@@ -191,7 +191,7 @@ async def test_another_name_is_refused_with_the_line_that_keeps_the_old_one(fold
         async with running(folder, RENAMINGS[name]):
             pass
     line = refused.value.hint.partition("write ")[2].partition(";")[0]
-    async with running(folder, {"class Ledger(Replicated)": line}) as (ledger, _):
+    async with running(folder, {"class Ledger(Replicated": line.removesuffix(")")}) as (ledger, _):
         assert await ledger.report() == (BOOKED, 990, 2)
 
 

@@ -27,7 +27,7 @@ from raftkit_core.testing.conformance.machine_case import meta_at, stream
 CODE = []
 
 
-class Scripted(Replicated):
+class Scripted(Replicated, run_on="all"):
     """Runs the function that a test gives it."""
 
     @command
@@ -313,7 +313,7 @@ def test_only_cached_values_that_do_not_read_the_state_outlive_a_call():
 
 
 def test_a_method_may_have_the_name_of_a_type():
-    class Names(Replicated):
+    class Names(Replicated, run_on="all"):
         known: list[str]
 
         @command

@@ -68,7 +68,7 @@ class History(Part, Generic[U]):
         self.undone.push([self.done.pop().result() for _ in range(count)]).result()
 
 
-class Editor(Replicated):
+class Editor(Replicated, run_on="all"):
     history: History[Edit]
     names: Stack[str]
     saves: int
@@ -149,7 +149,7 @@ def test_a_subclass_of_a_part_runs_by_itself_and_as_a_part():
     class Edits(Stack[Edit]):
         items: deque[Edit] = deque([Edit(7)])  # noqa: RUF012
 
-    class Holder(Replicated):
+    class Holder(Replicated, run_on="all"):
         edits: Edits
 
     class Heir(Holder):
@@ -171,7 +171,7 @@ def test_names_beside_a_subclass_do_not_change_the_types_of_its_base():
 
 
 def test_a_generic_class_that_is_no_part_keeps_the_schema_that_released_versions_gave_it():
-    class Box(Replicated, Generic[T]):
+    class Box(Replicated, Generic[T], run_on="all"):
         @command
         def put(self, item: T) -> None: ...
 

@@ -33,7 +33,7 @@ class Tagged(msgspec.Struct):
     tags: set[str] = set()
 
 
-class Careless(Replicated):
+class Careless(Replicated, run_on="all"):
     """Every method is nondeterministic, so nodes that ran it would diverge."""
 
     tags: set[str]
@@ -152,7 +152,7 @@ def test_a_nondeterministic_method_is_reported_by_name(call: Any, message: str) 
 
 
 def test_what_the_garbage_collector_calls_is_not_blamed_on_the_method() -> None:
-    class Grid(Replicated):
+    class Grid(Replicated, run_on="all"):
         @command
         def count(self) -> int:
             return len([[number] for number in range(20_000)])
@@ -203,7 +203,7 @@ def test_methods_work_as_in_a_cluster() -> None:
     assert warehouse.count("bolt").result() == 3
 
 
-class Fine(Replicated):
+class Fine(Replicated, run_on="all"):
     tags: set[str]
     draws: list[int]
 
@@ -239,7 +239,7 @@ class Job:
     tags: set[str]
 
 
-class Ordinary(Replicated):
+class Ordinary(Replicated, run_on="all"):
     job: Job = Job({"a"})
 
     @command
@@ -269,7 +269,7 @@ async def test_a_rehearsed_call_can_be_awaited_in_an_event_loop() -> None:
     assert rehearse(Warehouse).add("bolt").result() == 1
 
 
-class Capped(Replicated, new_in={2: []}):
+class Capped(Replicated, new_in={2: []}, run_on="all"):
     total: int
 
     @command

@@ -16,7 +16,7 @@ from raftkit_core import Replicated, command
 from raftkit_core.testing import rehearse
 
 
-class Paused(Replicated):
+class Paused(Replicated, run_on="all"):
     count: int = 0
 
     @command

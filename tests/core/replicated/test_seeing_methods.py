@@ -43,7 +43,7 @@ BUGS = [
 REFUSALS = [SoldOut, KeyError, ValueError, CommandRejected]
 
 
-class Office(Replicated):
+class Office(Replicated, run_on="all"):
     seats: dict[str, int]
 
     @command
@@ -97,7 +97,7 @@ async def test_refusals_are_counted_and_stay_quiet(kind, caplog):
         assert "refuse()" not in caplog.text
 
 
-class Desk(Replicated):
+class Desk(Replicated, run_on="all"):
     count: int = 0
 
     @command

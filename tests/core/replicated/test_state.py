@@ -26,7 +26,7 @@ class Box(msgspec.Struct):
     items: list[int] = []
 
 
-class Room(Replicated):
+class Room(Replicated, run_on="all"):
     numbers: dict[int, int]
     boxes: dict[int, Box]
     lists: dict[int, list[int]]
@@ -154,7 +154,7 @@ def test_a_query_cannot_change_the_state() -> None:
 
 
 def test_an_attribute_that_is_not_declared_is_refused() -> None:
-    class Typo(Replicated):
+    class Typo(Replicated, run_on="all"):
         total: int
 
         @command
@@ -166,7 +166,7 @@ def test_an_attribute_that_is_not_declared_is_refused() -> None:
     assert str(result).startswith("AttributeError: Typo.totl is not declared")
 
 
-class Loose(Replicated):
+class Loose(Replicated, run_on="all"):
     """Each method puts a value into the state that cannot be encoded, or cannot be decoded again."""
 
     counts: dict[str, int]
@@ -225,7 +225,7 @@ async def test_a_large_dict_is_written_in_parts() -> None:
     assert state_of(other) == state_of(machine)
 
 
-class Stored(Replicated):
+class Stored(Replicated, run_on="all"):
     """All later releases of raftkit must be able to read the commands, results and snapshots of this class."""
 
     numbers: dict[str, int]

@@ -16,7 +16,7 @@ class Shelf(msgspec.Struct):
     reserved: list[str] = []
 
 
-class Warehouse(Replicated, name="warehouse/1"):
+class Warehouse(Replicated, name="warehouse/1", run_on="all"):
     shelves: dict[str, Shelf]
     prices: dict[str, int]
     visits: list[int]

@@ -1,5 +1,5 @@
-"""The methods with which an operator sees, retries and drops failed timers. Each class with ``run_on="leader"`` gets
-them, unless it uses their names."""
+"""The methods with which an operator sees, retries and drops failed timers. Each class whose commands run on the
+leader gets them, unless it uses their names."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from raftkit_core.replicated.context import since_system_level
+from raftkit_core.replicated.attributes import Scope
+from raftkit_core.replicated.context import annotated_names, since_system_level
 from raftkit_core.replicated.methods import MarkedMethod
 from raftkit_core.system.machine import EFFECTS_LEVEL
 
@@ -46,9 +47,35 @@ def retry_timers(self: Any, method: str | None = None) -> int:
     return int(vars(self)["_raftkit"].machine.retry_timers(method))
 
 
+def _command(function: Any) -> MarkedMethod:
+    return MarkedMethod(since_system_level(EFFECTS_LEVEL)(function), is_query=False, frees_space=True, is_supplied=True)
+
+
 METHODS = {
-    "failed_timers": MarkedMethod(failed_timers, is_query=True),
-    "drop_timer": MarkedMethod(since_system_level(EFFECTS_LEVEL)(drop_timer), is_query=False, frees_space=True),
-    "retry_timers": MarkedMethod(since_system_level(EFFECTS_LEVEL)(retry_timers), is_query=False, frees_space=True),
+    "failed_timers": MarkedMethod(failed_timers, is_query=True, is_supplied=True),
+    "drop_timer": _command(drop_timer),
+    "retry_timers": _command(retry_timers),
 }
 METHODS["retry_timers"].is_in_layout = False
+
+
+def add_methods(cls: type, *, are_inherited: bool) -> dict[str, MarkedMethod]:
+    """Give ``cls`` those of the methods whose names it does not use, and return them."""
+    taken = {name for each in cls.__mro__ for name in annotated_names(each)}
+    added = {name: method for name, method in METHODS.items() if name not in taken and not hasattr(cls, name)}
+    for name, method in added.items():
+        setattr(cls, name, method if are_inherited else _NotInherited(cls, method))
+    return added
+
+
+class _NotInherited:
+    """A method that ``owner`` has only as a whole state machine: not as a base, and not as a part."""
+
+    def __init__(self, owner: type[Any], method: MarkedMethod) -> None:
+        self._owner = owner
+        self._method = method
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if owner is self._owner and not isinstance(getattr(instance, "_raftkit", None), Scope):
+            return self._method.__get__(instance)
+        return getattr(super(self._owner, owner if instance is None else instance), self._method.__name__)

@@ -7,7 +7,9 @@ from functools import cache
 from math import inf
 from typing import Any, TypeAlias
 
+from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.base import Replicated
+from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.running.codec import CallCodec, LeaderCallCodec
 from raftkit_core.replicated.running.machine import ReplicatedMachine
@@ -16,8 +18,15 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 
 @cache
 def machine_type(kind: Any) -> type[ReplicatedMachine]:
-    """The state machine of a replicated class. Raises: ConfigError if the class has no command."""
+    """The state machine of a replicated class. Raises: ConfigError if the class has no command, or a type that cannot
+    be restored."""
     schema = kind.__raftkit__
+    if schema.has_default_run_on:  # any other class was checked when it was defined
+        try:
+            stored_types_of(schema)
+        except ConfigError as error:
+            error.hint = f'{error.hint}; if {kind.__name__} has data from 0.1.23 or earlier, add run_on="all" instead'
+            raise
     is_on_leader = schema.leader_runs_from is not None
     found: type[ReplicatedMachine] = type(
         kind.__name__,

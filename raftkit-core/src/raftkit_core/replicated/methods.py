@@ -30,9 +30,9 @@ def command(method: Any = None, *, frees_space: bool = False) -> Any:
     """Mark a method that changes the state. If it raises an exception, the state stays as it was, and the caller gets
     the exception.
 
-    With ``run_on="leader"``, the leader runs it as ordinary Python, and all nodes store what it has changed. It may
-    use the clock and random numbers, but must not wait, or change anything outside its object. In any other class,
-    every node runs it, so it must be deterministic: no clock, no randomness, no files, no iteration over a set.
+    The leader runs it as ordinary Python, and all nodes store what it has changed. It may use the clock and random
+    numbers, but must not wait, or change anything outside its object. With ``run_on="all"``, every node runs it, so it
+    must be deterministic: no clock, no randomness, no files, no iteration over a set.
 
     ``@command(frees_space=True)`` marks a command that removes data. Such a command is accepted even while other
     commands are refused with ``NoSpace``.
@@ -66,10 +66,12 @@ class MarkedMethod:
     is_in_layout = True
     """False for a command that raftkit has added since layouts are stored. It must not make classes look edited."""
 
-    def __init__(self, function: Any, *, is_query: bool, frees_space: bool = False) -> None:
+    def __init__(self, function: Any, *, is_query: bool, frees_space: bool = False, is_supplied: bool = False) -> None:
+        """``is_supplied`` marks the methods of failed timers, which raftkit adds to a class."""
         self.function = function
         self.is_query = is_query
         self.frees_space = frees_space
+        self.is_supplied = is_supplied
         self.__doc__ = function.__doc__
         self.__name__ = function.__name__
         self.__wrapped__ = function  # so that help() shows its signature

@@ -15,7 +15,7 @@ class Part(Replicated):
             def push(self, item: T) -> None:
                 self.items.append(item)
 
-        class Editor(Replicated, run_on="leader"):
+        class Editor(Replicated):
             undo: Stack[str]
             redo: Stack[str]
 

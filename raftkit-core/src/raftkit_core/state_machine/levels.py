@@ -40,6 +40,16 @@ RUNS_ON_LEADER: Description = {"run_on": "leader"}  # stored format
 and the log itself records the stored types."""
 
 
+def ran_on_every_node(name: str, kind: type, level: int) -> LevelMismatch:
+    """The refusal of the class ``kind``, which runs on the leader, on data of ``level`` that has the calls."""
+    return LevelMismatch(
+        f"every node has run the commands of {name}, but {kind.__module__}.{kind.__name__} runs them on the leader;"
+        " nothing was changed",
+        hint=f'to go on as before, write run_on="all" in the class statement of {kind.__name__}; to switch, which is'
+        f' irreversible, write run_on="leader", since={level + 1}',
+    )
+
+
 class Difference(NamedTuple):
     """A difference between the schema of the running code and a stored schema."""
 

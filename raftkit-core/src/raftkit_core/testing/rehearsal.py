@@ -45,12 +45,12 @@ def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) ->
     """Return an object of the replicated class ``kind`` that runs without a cluster, for testing its methods:
     ``rehearse(Inventory).add("bolt", 10).result()``.
 
-    Each command runs on two copies of the state. It raises an AssertionError that names the method if it reads the
-    clock, draws random numbers or does I/O, or if the copies end up different. They differ if the method depends on the
-    order of a set; this is not detected for set literals such as ``{a, b}``. A method also fails if it forgets
-    the ``.result()`` of a query that it calls, or calls no command on ``after(…)``. A class with ``run_on="leader"``
-    need not be deterministic, so its commands run once, and only these last two checks apply. Its commands also fail if
-    they change a list or record that was kept from an earlier call.
+    A call raises an AssertionError that names the method if that forgets the ``.result()`` of a query, calls no command
+    on ``after(…)``, or changes a list or record that was kept from an earlier call.
+
+    With ``run_on="all"``, the last check is left out, and each command runs on two copies of the state. It fails if it
+    reads the clock, draws random numbers or does I/O, or if the copies end up different. They differ if the method
+    depends on the order of a set; this is not detected for set literals such as ``{a, b}``.
 
     Threads and tasks may share the object, which runs one call at a time. A call or a change that a cluster with
     default settings would refuse for its size gives a ``RuntimeWarning``.

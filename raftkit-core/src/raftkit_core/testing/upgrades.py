@@ -56,7 +56,7 @@ def check_upgrade(old: Any, new: Any, commands: Any) -> None:
     pass a function instead. It gets an object of ``old``, and must call its methods and take their results. Timers that
     it fires with ``advance`` are compared too.
 
-    If ``old`` has ``run_on="leader"``, its methods may change freely. The check is then that ``new`` has all its stored
+    If ``old`` runs on the leader, its methods may change freely. The check is then that ``new`` has all its stored
     types and only harmless additions, restores its state, and can run the timers that it has scheduled.
 
     A durable machine must take ``context``, and keep its data in ``context.data_dir``, which is a temporary folder.

@@ -191,7 +191,7 @@ async def test_commands_without_an_event_do_not_outdate_a_cursor(voters):
 
 @pytest.mark.slow
 async def test_the_feed_begins_at_the_switch_to_the_leader():
-    class Before(Replicated, name="office/1"):
+    class Before(Replicated, name="office/1", run_on="all"):
         total: int = 0
 
         @command

@@ -225,8 +225,8 @@ async def test_a_lone_node_may_lose_an_empty_attribute_only_after_a_clean_stop(i
 # --- switching an existing class --------------------------------------------------------------------------------------
 
 
-def counter(step=1, **options):
-    class Counter(Replicated, name="counter/1", **options):
+def counter(step=1, run_on="all", **options):
+    class Counter(Replicated, name="counter/1", run_on=run_on, **options):
         total: int = 0
 
         @command

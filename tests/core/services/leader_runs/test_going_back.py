@@ -14,7 +14,7 @@ from raftkit_core.testing.ports import free_ports
 pytestmark = pytest.mark.slow
 
 
-class Prices(Replicated, name="prices/1"):
+class Prices(Replicated, name="prices/1", run_on="all"):
     prices: dict[int, int]
 
     @command

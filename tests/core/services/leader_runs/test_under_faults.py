@@ -25,10 +25,10 @@ SWITCH = {"run_on": "leader", "since": 2, "new_in": {2: []}}
 DICE = Random()
 
 
-def release(most=0, additions=0, **options):
+def release(most=0, additions=0, run_on="all", **options):
     """Without ``most``, the class is deterministic."""
 
-    class Bank(Replicated, name="bank/1", **options):
+    class Bank(Replicated, name="bank/1", run_on=run_on, **options):
         money: dict[int, int] = {0: 300, 1: 300, 2: 300}  # noqa: RUF012
         held: dict[int, int]
         receipts: dict[int, tuple[str, str]]

@@ -202,7 +202,7 @@ async def check_views(cluster, kind, has_feed):
 async def run_seed(seed):
     dice = Random(seed)
     is_on_leader = seed % 5 != 4
-    options = {"run_on": "leader"} if is_on_leader else {}
+    options = {"run_on": "leader"} if is_on_leader else {"run_on": "all"}
     plan = Plan(dice, "Record", KINDS[seed % len(KINDS)], dice.randrange(3), is_on_leader)
     kind = class_of(plan, 0, options)
     keys = count()

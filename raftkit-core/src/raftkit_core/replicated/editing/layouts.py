@@ -36,7 +36,7 @@ from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import Mark, classes_in, encode, untyped
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, is_scalar
 from raftkit_core.replicated.schema import Schema
-from raftkit_core.state_machine.levels import Levels, without_texts
+from raftkit_core.state_machine.levels import Levels, ran_on_every_node, without_texts
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
 SHOWN_LINES = 4
@@ -222,11 +222,11 @@ class Edit(Reading):
         """Raises: LevelMismatch if the edit changes where the commands have run, up to the cluster's ``level``."""
         stored, own = self._stored.leader_runs_from, self._own.leader_runs_from
         if stored != own and min(stored or own or 0, own or stored or 0) <= level:
-            was_on_leader = stored is not None and stored <= level
+            if stored is None or stored > level:
+                raise ran_on_every_node(self._schema.name, self._schema.owner, level)
             raise LevelMismatch(
-                f"{self._schema.name} has run its commands on {'the leader' if was_on_leader else 'every node'}",
-                hint=f'declare the class with run_on="leader", since={stored if was_on_leader else level + 1};'
-                " nothing was changed",
+                f"{self._schema.name} has run its commands on the leader",
+                hint=f'declare the class with run_on="leader", since={stored}; nothing was changed',
             )
 
     def check_new_defaults(self) -> None:
