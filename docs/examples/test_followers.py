@@ -12,7 +12,7 @@ class Follow:
     star: str
 
 
-class Network(Replicated, name="network/1", run_on="leader"):
+class Network(Replicated, name="network/1"):
     follows: dict[tuple[str, str], Follow] = field(default_factory=dict)
 
     by_fan = index(follows, lambda f: f.fan)

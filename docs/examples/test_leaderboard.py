@@ -16,7 +16,7 @@ class Player:
     reached_ms: int
 
 
-class Game(Replicated, name="game/1", run_on="leader"):
+class Game(Replicated, name="game/1"):
     players: dict[str, Player] = field(default_factory=dict)
 
     best = index(players, lambda p: (-p.score, p.reached_ms))

@@ -20,7 +20,7 @@ class Transfer:
     cents: int
 
 
-class Ledger(Replicated, name="ledger/1", run_on="leader"):
+class Ledger(Replicated, name="ledger/1"):
     orders: WorkQueue[Transfer]
     entries: deque[Transfer]
     balances: Counter[str]

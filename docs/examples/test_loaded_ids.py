@@ -12,7 +12,7 @@ class Booking:
     guest: str
 
 
-class Office(Replicated, name="office/1", run_on="leader"):
+class Office(Replicated, name="office/1"):
     bookings: dict[int, Booking]
     highest_loaded_id: int = 0
 

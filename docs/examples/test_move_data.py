@@ -9,7 +9,7 @@ from raftkit_core import Replicated, command, query
 from raftkit_core.testing import check_upgrade
 
 
-class Before(Replicated, name="shop/1", run_on="leader"):
+class Before(Replicated, name="shop/1"):
     euros: dict[str, float]
 
     @command
@@ -21,7 +21,7 @@ class Before(Replicated, name="shop/1", run_on="leader"):
         return round(self.euros[item] * 100)
 
 
-class After(Replicated, name="shop/1", run_on="leader"):
+class After(Replicated, name="shop/1"):
     euros: dict[str, float]  # empty once move_prices() has finished
     cents: dict[str, int]
 

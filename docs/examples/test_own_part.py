@@ -25,7 +25,7 @@ class Recent(Part, Generic[T]):
         return await self.last().until(lambda last: last != item)
 
 
-class Sensors(Replicated, name="sensors/1", run_on="leader"):
+class Sensors(Replicated, name="sensors/1"):
     degrees: Recent[float]
     alarms: Recent[str]
 

@@ -9,7 +9,7 @@ from raftkit_core import Replicated, command
 from raftkit_core.testing import check_upgrade
 
 
-class OldNames(Replicated, name="hall/1", run_on="leader"):
+class OldNames(Replicated, name="hall/1"):
     @dataclass
     class Seat:
         no: int
@@ -25,7 +25,7 @@ class OldNames(Replicated, name="hall/1", run_on="leader"):
         return [f"{seat.no} {guest.mail}" for seat, guest in self.taken]
 
 
-class NewNames(Replicated, name="hall/1", run_on="leader"):
+class NewNames(Replicated, name="hall/1"):
     # A dataclass may become a struct, which can name the stored field.
     class Seat(msgspec.Struct):
         number: int = msgspec.field(name="no")

@@ -14,7 +14,7 @@ from raftkit_core import Replicated, command, index, query
 from raftkit_core.testing import check_upgrade
 
 
-class ByHand(Replicated, name="shelf/1", run_on="leader"):
+class ByHand(Replicated, name="shelf/1"):
     authors: dict[int, str]  # by the id of the book
     ids_by_author: dict[str, set[int]]
 
