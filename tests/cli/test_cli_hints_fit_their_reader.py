@@ -15,8 +15,8 @@ from raftkit_cli.invocation.contexts import save_context
 from raftkit_cli.invocation.failures import HINTS, failure_of
 from raftkit_cli.invocation.shell_hints import SHELL_PHRASES, for_shell
 from raftkit_core import Replicated, command, errors
+from raftkit_core.admin.certificates import EXPIRED, NOT_TRUSTED
 from raftkit_http.client.retry import unreachable
-from raftkit_http.protocol.certificates import EXPIRED, NOT_TRUSTED
 from raftkit_http.protocol.schema import GROUP_HEADER
 
 EXEMPT = (

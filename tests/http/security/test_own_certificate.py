@@ -27,7 +27,7 @@ from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.security import Security
 from raftkit_http import Client
 from raftkit_http.peer.network import HttpNetworkFactory
-from raftkit_http.protocol.expiry import date_of, read_expiry
+from raftkit_http.protocol.expiry import date_of, read_lifetimes
 from raftkit_http.protocol.settings import HttpSettings
 from raftkit_http.protocol.tls import TlsContexts
 
@@ -214,10 +214,13 @@ def test_the_ca_expiry_is_that_of_the_issuer_if_two_cas_share_a_name(tmp_path: P
 
     old, new, own = (ec.generate_private_key(ec.SECP256R1()) for _ in range(3))
     (tmp_path / "ca.pem").write_bytes(certificate("ca", old, old, 2031) + certificate("ca", new, new, 2061))
+    files = Security(ca=tmp_path / "ca.pem", cert=tmp_path / "n1.pem", key=tmp_path / "n1.key")
+    form = (serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    files.key.write_bytes(own.private_bytes(*form))
     for signer, year in ((old, 2031), (new, 2061)):
         (tmp_path / "n1.pem").write_bytes(certificate("n1", own, signer, 2040))
-        expected = tuple(datetime(each, 1, 1, tzinfo=UTC).timestamp() for each in (2040, year))
-        assert read_expiry(tmp_path / "n1.pem", tmp_path / "ca.pem") == expected
+        expected = [datetime(each, 1, 1, tzinfo=UTC).timestamp() for each in (2040, year)]
+        assert [until for _, until in read_lifetimes(files)] == expected
 
 
 @pytest.mark.slow

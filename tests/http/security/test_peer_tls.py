@@ -13,6 +13,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from raftkit_core.admin.certificates import certified_ids
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import ConfigError, RPCError, Unreachable
 from raftkit_core.plugins import load_plugins
@@ -35,7 +36,6 @@ from raftkit_core.types.security import Security
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId, Vote
 from raftkit_http.peer.network import HttpNetwork, HttpNetworkFactory
-from raftkit_http.protocol.certificates import certified_ids
 from raftkit_http.protocol.frames import UPGRADE_HEADERS
 from raftkit_http.protocol.settings import HttpSettings
 

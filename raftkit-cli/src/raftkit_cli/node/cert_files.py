@@ -6,15 +6,16 @@ import datetime
 import ipaddress
 import re
 import ssl
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raftkit_core.admin.certificates import NODE_URI, examine
 from raftkit_core.admin.tokens import changing
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.durable_files import write_durably, write_for_same_readers
-from raftkit_core.util.pem import load_own, read_pem
+from raftkit_core.util.pem import load_own, load_pair, read_certificates, read_pem
 from raftkit_core.util.upgrade_hints import ENVIRONMENT
 
 if TYPE_CHECKING:
@@ -42,6 +43,15 @@ def _ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
         return ipaddress.ip_address(text)
     except ValueError:
         return None
+
+
+class Issued(NamedTuple):
+    """The files of a node's certificate."""
+
+    cert: Path
+    key: Path
+    omitted: list[str]
+    """The default names that the CA does not allow."""
 
 
 class Authority:
@@ -74,31 +84,60 @@ class Authority:
         )
         certificate = _signed(builder, key, key, None)
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _write(unfinished, certificate)  # a ca.pem without its key would pass for the user's own CA
-        _write_key(key_file, key)
+        # A ca.pem without its key would pass for the user's own CA.
+        _write_file(unfinished, _certificate_text(certificate), write_for_same_readers)
+        _write_file(key_file, _key_text(key), write_durably)
         unfinished.replace(cert_file)
         return cls(certificate, key), True
 
-    def issue(self, folder: Path, node_id: str, hosts: tuple[str, ...]) -> tuple[Path, Path]:
-        """Write a new certificate and key for ``node_id``, and return their paths.
+    def issue(self, folder: Path, hosts: Mapping[str, Sequence[str]]) -> dict[str, Issued]:
+        """Write a new certificate and key for each node in ``hosts``, or for none if the nodes would refuse one.
 
-        The certificate is valid for ``hosts``, and also for the hosts of the certificate that it replaces.
+        A certificate is valid for the node's hosts, and also for those of the certificate that it replaces. It names
+        the node's id and this machine too, unless the CA's name constraints forbid that.
 
         Raises: ConfigError.
         """
-        x509, ec, _, _ = _cryptography()
-        cert_file, key_file = folder / f"{node_id}.pem", folder / f"{node_id}.key"
+        made = {node_id: self._make(folder, node_id, each) for node_id, each in hosts.items()}
+        for files, certificate, key in made.values():
+            _write_file(files.key, key, write_durably)
+            _write_file(files.cert, certificate, write_for_same_readers)
+        return {node_id: files for node_id, (files, _, _) in made.items()}
+
+    def _make(self, folder: Path, node_id: str, hosts: Sequence[str]) -> tuple[Issued, bytes, bytes]:
+        _, ec, _, _ = _cryptography()
+        cert_file = folder / f"{node_id}.pem"
         former = _hosts_of(cert_file) if cert_file.exists() else []
+        defaults = (node_id, *LOCAL_HOSTS)
+        names = [name for name in dict.fromkeys((node_id, *former, *hosts, *LOCAL_HOSTS)) if is_host(name)]
+        if invalid := [name for name in (*former, *hosts) if name not in (node_id, *names)]:
+            raise ConfigError(f"{invalid[0][:80]!r} is neither a host name nor an IP address")
         key = ec.generate_private_key(ec.SECP256R1())
-        names: list[Any] = [x509.UniformResourceIdentifier(f"raftkit:node:{node_id}")]
-        for host in dict.fromkeys((node_id, *former, *hosts, *LOCAL_HOSTS)):
+        key_text = _key_text(key)
+
+        def problems_with(names: list[str]) -> str:
+            pair = self._certify(node_id, key, names) + key_text
+            return _problems(folder, node_id, lambda context: load_pair(context, pair), *set(hosts).intersection(names))
+
+        omitted = []
+        if problems_with(names):
+            omitted = [name for name in names if name in defaults and name not in hosts and problems_with([name])]
+            names = [name for name in names if name not in omitted]
+            if problems := problems_with(names):
+                kept = f"; to drop its former hosts, remove {cert_file}" if set(names) - set(hosts) else ""
+                raise ConfigError(
+                    f"the nodes would refuse a certificate of {folder / 'ca.pem'} for"
+                    f" {', '.join([NODE_URI + node_id, *names])}: {problems}",
+                    hint=f"use a CA that is valid now, and whose name constraints allow these names{kept}",
+                )
+        return Issued(cert_file, folder / f"{node_id}.key", omitted), self._certify(node_id, key, names), key_text
+
+    def _certify(self, node_id: str, key: Any, hosts: list[str]) -> bytes:
+        x509, *_ = _cryptography()
+        names: list[Any] = [x509.UniformResourceIdentifier(NODE_URI + node_id)]
+        for host in hosts:
             address = _ip_address(host)
-            if address is not None:
-                names.append(x509.IPAddress(address))
-            elif is_host(host):
-                names.append(x509.DNSName(host.rstrip(".")))
-            elif host != node_id:
-                raise ConfigError(f"{host[:80]!r} is neither a host name nor an IP address")
+            names.append(x509.DNSName(host.rstrip(".")) if address is None else x509.IPAddress(address))
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, node_id)])
         builder = (
             _builder(subject, self._certificate.subject, key, NODE_DAYS)
@@ -109,10 +148,25 @@ class Authority:
                 critical=False,
             )
         )
-        certificate = _signed(builder, key, self._key, self._certificate)
-        _write_key(key_file, key)
-        _write(cert_file, certificate)
-        return cert_file, key_file
+        return _certificate_text(_signed(builder, key, self._key, self._certificate))
+
+
+def _problems(folder: Path, node_id: str, load: Callable[[ssl.SSLContext], object], *hosts: str) -> str:
+    """Why nodes with the CA in ``folder`` would refuse the certificate that ``load`` puts into a context; "" if they
+    would accept it. Raises: ConfigError, and what ``load`` raises."""
+    calling, called = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    for context in calling, called:
+        load(context)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        try:
+            context.load_verify_locations(cadata=read_certificates(folder / "ca.pem"))
+        except (OSError, ValueError) as error:
+            reason = getattr(error, "strerror", None) or error
+            raise ConfigError(f"the CA file {folder / 'ca.pem'} cannot be used: {reason}") from None
+    own = examine(calling, called, *hosts)
+    if not own.problems and node_id not in own.ids:
+        return f"it is that of {', '.join(sorted(own.ids)) or 'no node'}"
+    return "; ".join(own.problems)
 
 
 def _read_authority(cert_file: Path, key_file: Path) -> tuple[Any, Any]:
@@ -154,17 +208,22 @@ def has_own_ca(folder: Path) -> bool:
     return (folder / "ca.pem").exists() and not (folder / "ca.key").exists()
 
 
-def issued_files(folder: Path, node_id: str) -> tuple[Path, Path]:
-    """The certificate and the key that the user's own CA has issued. Raises: ConfigError."""
+def issued_files(folder: Path, node_id: str, host: str) -> Issued:
+    """The certificate and the key that the user's own CA has issued for a node at ``host``. Raises: ConfigError."""
     cert_file, key_file = folder / f"{node_id}.pem", folder / f"{node_id}.key"
     try:
-        load_own(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cert_file, key_file)
+        problems = _problems(folder, node_id, lambda context: load_own(context, cert_file, key_file), host)
     except ValueError as error:
         raise ConfigError(
             f"{folder / 'ca.key'} is missing, and {node_id} has no usable certificate: {error}",
             hint=f"put that key back, or let your own CA issue {cert_file} with {key_file}",
         ) from None
-    return cert_file, key_file
+    if problems:
+        raise ConfigError(
+            f"the nodes would refuse {cert_file}: {problems}",
+            hint=f"let your CA issue one for {host} and the URI {NODE_URI}{node_id}, with serverAuth and clientAuth",
+        )
+    return Issued(cert_file, key_file, [])
 
 
 def check_replaceable(folder: Path, node_ids: Iterable[str]) -> None:
@@ -190,7 +249,7 @@ def check_replaceable(folder: Path, node_ids: Iterable[str]) -> None:
 
 def _hosts_of(cert_file: Path) -> list[str]:
     """Return the hosts that the certificate is valid for. Raises: ConfigError."""
-    return [name for name in _describe_former(cert_file)["names"] if not name.startswith("raftkit:node:")]
+    return [name for name in _describe_former(cert_file)["names"] if not name.startswith(NODE_URI)]
 
 
 def _describe_former(cert_file: Path) -> dict[str, Any]:
@@ -284,15 +343,15 @@ def _signed(builder: Any, key: Any, signer: Any, issuer: Any) -> Any:
     )
 
 
-def _write(path: Path, certificate: Any) -> None:
+def _certificate_text(certificate: Any) -> bytes:
     *_, serialization, _ = _cryptography()
-    _write_file(path, certificate.public_bytes(serialization.Encoding.PEM), write_for_same_readers)
+    return bytes(certificate.public_bytes(serialization.Encoding.PEM))
 
 
-def _write_key(path: Path, key: Any) -> None:
+def _key_text(key: Any) -> bytes:
     *_, serialization, _ = _cryptography()
-    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    _write_file(path, pem, write_durably)
+    form = (serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return bytes(key.private_bytes(*form))
 
 
 def _write_file(path: Path, content: bytes, write: Callable[[Path, bytes], None]) -> None:

@@ -114,6 +114,12 @@ def decode_text(data: bytes) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
+def decode_any_text(data: bytes) -> str:
+    """As :func:`decode_text`, for a file whose comments may be in any encoding. Invalid bytes are replaced."""
+    mark, encoding = _encoding_of(data)
+    return io.TextIOWrapper(io.BytesIO(data[len(mark) :]), encoding, errors="replace").read()
+
+
 def _encoding_of(start: bytes) -> tuple[bytes, str]:
     return next((known for known in _MARKS if start.startswith(known[0])), (b"", "utf-8"))
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from aiohttp import web
 
+from raftkit_core.admin.certificates import certified_ids
 from raftkit_core.errors import AccessDenied
 from raftkit_core.network.interface import RaftService
 from raftkit_core.network.serving import ServedConnection
@@ -23,7 +24,6 @@ from raftkit_core.util.groups import current_group
 from raftkit_http.peer.announce import AnnouncementReceiver
 from raftkit_http.peer.heartbeats import TICKET_HEADER, receive_heartbeats
 from raftkit_http.peer.snapshots import SnapshotReceiver
-from raftkit_http.protocol.certificates import certified_ids
 from raftkit_http.protocol.frames import SWITCHING, UPGRADE_HEADERS, FrameProtocol
 from raftkit_http.server.connection import CONNECTION
 

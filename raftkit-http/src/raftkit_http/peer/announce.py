@@ -19,6 +19,7 @@ import msgspec
 from aiohttp import web
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from raftkit_core.admin.certificates import uri_ids
 from raftkit_core.errors import (
     AccessDenied,
     BadRequest,
@@ -32,7 +33,6 @@ from raftkit_core.errors import (
 from raftkit_core.network.interface import RaftService
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_http.client.exchange import reason_of
-from raftkit_http.protocol.certificates import NODE_URI, uri_ids
 from raftkit_http.protocol.frames import abort
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.settings import Address
@@ -83,7 +83,7 @@ class AnnouncementReceiver:
             raise AccessDenied("announcements come from nodes")
         certified = None if self._certificate_of is None else uri_ids(self._certificate_of(request))
         if certified is not None and not certified:
-            raise AccessDenied(f"announcing needs a certificate with the URI {NODE_URI}ID")
+            raise AccessDenied("announcing needs a certificate with the URI raftkit:node:ID")
         try:
             async with asyncio.timeout(ANNOUNCEMENT_READ_TIMEOUT):
                 announcement = msgspec.msgpack.decode(await _read(request.content), type=Announcement)
@@ -225,7 +225,7 @@ async def send_announcement(
         raise Unreachable(f"cannot reach {address.url}: {reason_of(error)}") from error
     certified = None if tls is None else uri_ids(response.certificate)
     if certified is not None and not certified:
-        raise AccessDenied(f"the certificate at {address.url} has no URI {NODE_URI}ID")
+        raise AccessDenied(f"the certificate at {address.url} has no URI raftkit:node:ID")
     with suppress(*_BAD_ANNOUNCEMENT_ERRORS):
         if response.status != 200:
             raise from_info(msgspec.msgpack.decode(body, type=ErrorInfo))

@@ -11,12 +11,13 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
+from raftkit_core.admin.certificates import certified_ids
 from raftkit_core.errors import NetworkError, Unreachable
 from raftkit_core.network.calls import Connection, Link
 from raftkit_core.network.wire import FrameError
 from raftkit_http.client.exchange import reason_of
 from raftkit_http.peer.heartbeats import TICKET_HEADER
-from raftkit_http.protocol.certificates import CERTIFICATE_HINTS, NOT_TRUSTED, certified_ids
+from raftkit_http.protocol.certificates import PEER_HINTS
 from raftkit_http.protocol.frames import UPGRADE_HEADERS, FrameProtocol
 
 HELLO_ANSWER_BYTES_MAX = 64 * 1024
@@ -156,11 +157,10 @@ async def dial_frames(
         )
     except aiohttp.ClientSSLError as error:
         reason = reason_of(error)
-        hint = "one CA must have signed both certificates" if reason == NOT_TRUSTED else CERTIFICATE_HINTS.get(reason)
         raise Unreachable(
             f"no TLS with {name} at {address}: {reason}",
-            hint=hint,
-            reason="certificate" if reason in CERTIFICATE_HINTS else None,
+            hint=PEER_HINTS.get(reason),
+            reason="certificate" if reason in PEER_HINTS else None,
         ) from error
     except (aiohttp.ClientError, OSError) as error:
         # For a DNS error, show the error itself: the message of ``AllowedAddresses`` says more than ``reason_of``.

@@ -7,13 +7,15 @@ The format: RFC 5280, section 4.1.
 from __future__ import annotations
 
 import base64
+import ssl
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import NamedTuple
 
-from raftkit_core.util.pem import read_certificates
+from raftkit_core.types.security import Security
+from raftkit_core.util.pem import load_own, read_certificates
 
 _VERSION, _EXTENSIONS, _UTC_TIME = 0xA0, 0xA3, 0x17
 _SUBJECT_KEY_ID, _AUTHORITY_KEY_ID = b"\x55\x1d\x0e", b"\x55\x1d\x23"
@@ -44,15 +46,17 @@ class _Certificate(NamedTuple):
         return self.issuer_key_id is None or other.key_id in (None, self.issuer_key_id)
 
 
-def read_expiry(cert: Path | None, ca: Path | None) -> Expiry:
-    """Read the expiry of the first certificate in ``cert`` and of its CAs."""
-    return Expiry(*(until for _, until in read_lifetimes(cert, ca)))
-
-
-def read_lifetimes(cert: Path | None, ca: Path | None) -> list[tuple[float, float]]:
-    """Read from when and until when the first certificate in ``cert`` is valid, and then the one of its CAs that
-    expires first. If its issuer is not found, all certificates in ``ca`` count. What is unknown is left out."""
-    chain, trusted = _certificates_in(cert), _certificates_in(ca)
+def read_lifetimes(files: Security) -> list[tuple[float, float]]:
+    """Read from when and until when the certificate in ``files`` is valid, and then the one of its CAs that expires
+    first. If its issuer is not found, all certificates in ``ca`` count. What is unknown is left out, because only
+    OpenSSL decides whether a file is usable."""
+    chain: list[_Certificate] = []
+    trusted: list[_Certificate] = []
+    with suppress(OSError, ValueError, LookupError):
+        if files.cert is not None:
+            chain = _certificates_in(load_own(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), files.cert, files.key))
+        if files.ca is not None:
+            trusted = _certificates_in(read_certificates(files.ca))
     if not chain:
         return []
     path, others = chain[:1], [*chain[1:], *trusted]
@@ -69,14 +73,8 @@ def date_of(unix_time: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_time))
 
 
-def _certificates_in(path: Path | None) -> list[_Certificate]:
-    """Parse the certificates in a file. Returns an empty list if that fails, because only OpenSSL decides whether the
-    file is usable."""
-    try:
-        bodies = [] if path is None else read_certificates(path).split("-----")[2::4]
-        return [_parse(base64.b64decode(body)) for body in bodies]
-    except (OSError, ValueError, LookupError):
-        return []
+def _certificates_in(text: str) -> list[_Certificate]:
+    return [_parse(base64.b64decode(body)) for body in text.split("-----")[2::4]]
 
 
 def _parse(der: bytes) -> _Certificate:
