@@ -1,4 +1,4 @@
-"""Three real nodes behind a real nginx, configured as ``docs/reference/api.md`` says."""
+"""Nodes behind a real nginx, configured as ``docs/reference/api.md`` says."""
 
 from __future__ import annotations
 
@@ -7,15 +7,18 @@ import getpass
 import json
 import re
 import shutil
+import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
-from real_cluster import RealCluster, real_cluster
+from aiohttp import web
+from real_cluster import real_cluster
 from writers import Writers
+from yarl import URL
 
 from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client
@@ -33,12 +36,12 @@ SETTINGS = '[security]\nallowed_hosts = ["raft.example"]\n'
 AS_RAFT_EXAMPLE = {"Host": "raft.example"}
 
 
-def configuration(folder: Path, cluster: RealCluster, port: int) -> str:
+def configuration(folder: Path, nodes: dict[str, str], port: int) -> str:
     """Return an nginx configuration with the server block from the documentation, adapted to the test's ports."""
     found = re.search(r"```nginx\n(.*?)```", DOCUMENT.read_text(), re.DOTALL)
     assert found is not None
     server = found[1].replace("listen 80;", f"listen 127.0.0.1:{port};")
-    for name, url in cluster.urls.items():
+    for name, url in nodes.items():
         server = server.replace(f"{name}.example:7401", url.removeprefix("http://"))
     assert "example:" not in server
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -51,11 +54,11 @@ def configuration(folder: Path, cluster: RealCluster, port: int) -> str:
 
 
 @asynccontextmanager
-async def nginx(folder: Path, cluster: RealCluster) -> AsyncIterator[str]:
-    """Run nginx in front of ``cluster``, and yield its URL."""
+async def nginx(folder: Path, nodes: dict[str, str]) -> AsyncIterator[str]:
+    """Run nginx in front of ``nodes``, and yield its URL."""
     [port] = free_ports(1)
     file = folder / "nginx.conf"
-    file.write_text(configuration(folder, cluster, port))
+    file.write_text(configuration(folder, nodes, port))
     arguments = ("-p", str(folder), "-c", str(file), "-e", str(folder / "nginx.log"))
     process = await asyncio.create_subprocess_exec(str(NGINX), *arguments)
     url = f"http://127.0.0.1:{port}"
@@ -112,7 +115,7 @@ class EventSource:
 async def test_a_rolling_restart_behind_nginx_is_not_seen_by_clients_pages_and_watches(tmp_path: Path) -> None:
     async with (
         real_cluster(tmp_path, SETTINGS) as cluster,
-        nginx(tmp_path, cluster) as url,
+        nginx(tmp_path, cluster.urls) as url,
         Client([url], discover=False, timeout=20) as client,
         Client(list(cluster.urls.values()), timeout=20) as direct,
         aiohttp.ClientSession() as http,
@@ -157,3 +160,57 @@ async def test_a_rolling_restart_behind_nginx_is_not_seen_by_clients_pages_and_w
         assert source.streams > 1
     assert '"GET /v1/ws HTTP/1.1" 101' in (tmp_path / "requests.log").read_text()
     assert '"GET /v1/ws?version=3 HTTP/1.1" 101' in (tmp_path / "requests.log").read_text()
+
+
+@asynccontextmanager
+async def stand_ins(handle, *, down):
+    """Yield the URLs of three servers that pass every request but ``/readyz`` to ``handle``. The first ``down`` of
+    them refuse connections."""
+
+    async def serve(request):
+        return web.Response() if request.path == "/readyz" else await handle(request)
+
+    async with AsyncExitStack() as stack:
+        runner = web.ServerRunner(web.Server(serve))
+        await runner.setup()
+        sockets = [stack.enter_context(socket.socket()) for _ in range(3)]
+        stack.push_async_callback(runner.cleanup)
+        urls = {}
+        for number, bound in enumerate(sockets):
+            bound.bind(("127.0.0.1", 0))
+            urls[f"n{number + 1}"] = f"http://127.0.0.1:{bound.getsockname()[1]}"
+            if number >= down:
+                await web.SockSite(runner, bound).start()
+        yield urls
+
+
+@pytest.mark.parametrize("down", [0, 1, 2])
+@pytest.mark.parametrize(("ending", "status"), [("response", 200), ("response", 503), ("crash", 502)])
+async def test_each_write_reaches_exactly_one_node(tmp_path, down, ending, status):
+    async def handle(request):
+        arrived.append((request.method, request.raw_path, await request.content.read()))
+        if ending == "crash":
+            request.transport.abort()
+        return web.Response(status=status)
+
+    arrived = []
+    path = "/v1/kv/a%2F..//b?lease=1"
+    async with stand_ins(handle, down=down) as nodes, nginx(tmp_path, nodes) as url:
+        for method, body in [("PUT", b"v"), ("PUT", b"v" * 500_000), ("DELETE", b""), ("POST", b"v")] * 3:
+            arrived.clear()
+            async with aiohttp.request(method, URL(url + path, encoded=True), data=body) as response:
+                assert (response.status, arrived) == (status, [(method, path, body)])
+
+
+async def test_the_routes_of_members_are_not_forwarded(tmp_path):
+    async def status_of(url, method, path):
+        async with aiohttp.request(method, URL(url + path, encoded=True)) as response:
+            return response.status
+
+    requests = [("GET", "/raft/v1/default/control"), ("GET", "/%72aft/v1/default/data")]
+    requests += [("POST", "/raft/v1/default/announce"), ("PUT", "/raft/v1/default/snapshot/1")]
+    async with real_cluster(tmp_path, SETTINGS) as cluster, nginx(tmp_path, cluster.urls) as url:
+        for request in requests:
+            assert await status_of(cluster.urls["n1"], *request) != 404
+            assert await status_of(url, *request) == 404
+        assert await status_of(url, "PUT", "/v1/kv/raft/v1") == 200
