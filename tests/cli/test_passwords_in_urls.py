@@ -61,7 +61,8 @@ def test_no_reader_of_urls_shows_a_password(form, scheme, password):
 
 
 @pytest.mark.parametrize("text", ["sqlite:///data/a@b/n1.db", "sqlite:a@b.db", "redis://ann@host:1/0?password_env=X"])
-def test_a_url_without_a_password_is_shown_whole(text):
+def test_a_url_without_a_password_is_shown_whole(text, monkeypatch):
+    monkeypatch.setenv("X", "secret")
     assert str(AdapterUrl.parse(text)) == text
 
 

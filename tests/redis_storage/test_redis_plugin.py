@@ -151,7 +151,8 @@ def test_a_database_is_named_once_in_the_path_or_as_an_option() -> None:
             options(text)
 
 
-def test_a_lone_user_name_is_masked_because_it_may_be_the_password() -> None:
+def test_a_lone_user_name_is_masked_because_it_may_be_the_password(monkeypatch) -> None:
+    monkeypatch.setenv("PW", "secret")
     assert str(AdapterUrl.parse("redis://s3cr@t@h/0")) == "redis://***@h/0"
     text = "redis://ann@h?password_env=PW"
     assert (str(AdapterUrl.parse(text)), options(text).username) == (text, "ann")

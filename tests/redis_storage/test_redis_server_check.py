@@ -222,7 +222,7 @@ async def test_the_error_for_a_wrong_password_does_not_contain_it(
     secret.write_text("right-pw\n")
     async with store.opened(f"password_file={secret}"):
         pass
-    assert "LOG_OTHER is not set" in (await refusal(store, "password_env=LOG_OTHER")).message
+    assert "password_env names is not set" in (await refusal(store, "password_env=LOG_OTHER")).message
 
 
 @pytest.mark.claim("fault-R9", "threat-T29")

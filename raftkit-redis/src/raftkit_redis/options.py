@@ -17,6 +17,7 @@ from raftkit_core.plugins import AdapterUrl
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.util.pem import load_own, read_certificates
 from raftkit_core.util.text_files import read_text
+from raftkit_core.util.token_secrets import refuse_secret_as_path
 
 Durability = Literal["strict", "relaxed"]
 WitnessMode = Literal["async", "sync"]
@@ -85,6 +86,8 @@ class RedisOptions:
     def from_url(cls, url: AdapterUrl, context: AdapterContext) -> RedisOptions:
         """Parse ``url``. Raises: BadAdapterUrl, UnknownOption."""
         given = url.options_as(UrlOptions)
+        for name in ("ca", "cert", "key", "password_file"):
+            refuse_secret_as_path(getattr(given, name) or "", f"the option {name}")
         database = url.path.removeprefix("/") or "0"
         if "@" in database:  # the rest of a password
             raise BadAdapterUrl(f"{url} has no database number", hint="in a password, write %2F for /")
@@ -166,15 +169,16 @@ class RedisOptions:
     def read_password(self) -> str | None:
         """The password. Read again for every connection, so that it can be changed at run time.
 
-        Raises: StorageError if the variable is not set or the file cannot be read.
+        Raises: StorageError if the variable is not set or the file cannot be read. It quotes neither name, which may be
+        the password itself.
         """
         if self.password_env:
             value = os.environ.get(self.password_env)
             if value is None:
                 raise StorageError(
-                    f"the environment variable {self.password_env} is not set",
+                    "the environment variable that password_env names is not set",
                     verb="open",
-                    hint="set that variable, or remove password_env from the storage URL",
+                    hint="write the name of a variable that is set, not its value; or remove password_env from the URL",
                 )
             return value or None
         if self.password_file:
@@ -183,9 +187,9 @@ class RedisOptions:
             except (OSError, ValueError) as error:
                 reason = getattr(error, "strerror", None) or error
                 raise StorageError(
-                    f"the password file {self.password_file} cannot be read: {reason}",
+                    f"the file that password_file names cannot be read: {reason}",
                     verb="open",
-                    hint="make it readable for the node, and for nobody else",
+                    hint="write the path of a file that only the node can read, not the password",
                 ) from None
         return self.password
 

@@ -8,11 +8,14 @@ import click
 
 
 class GivenPath(click.Path):
-    """Refuses an empty path, which would mean the working folder."""
+    """Refuses an empty path, which would mean the working folder, and a secret in place of its file."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
             self.fail("the path is empty; is a variable not set?", param, ctx)
+        from raftkit_core.util.token_secrets import refuse_secret_as_path  # not at the top, to keep --help fast
+
+        refuse_secret_as_path(value, "the option" if param is None else param.opts[-1])
         return super().convert(value, param, ctx)
 
 

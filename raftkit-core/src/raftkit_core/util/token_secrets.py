@@ -1,12 +1,14 @@
-"""What the secret of an access token looks like."""
+"""Makes the secret of an access token, and refuses a secret that is given in place of its file."""
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from pathlib import Path
 
 from raftkit_core.errors import ConfigError
+from raftkit_core.util.passwords import PEM, TOKEN
 
 PREFIX = "raftkit_"
 """Start of every token, so that scanners for leaked secrets find them."""
@@ -17,11 +19,15 @@ def new_secret() -> str:
 
 
 def refuse_secret_as_path(path: Path | str, setting: str) -> None:
-    """Check that ``path`` is a file's name and not a token's secret, which a later message would show.
+    """Check that ``path`` is a file's name, and not an access token or a private key, which a later message would show.
 
     Raises: ConfigError, which names ``setting``.
     """
-    if re.fullmatch(PREFIX + r"[\w-]{43}", str(path).strip()) and not Path(path).exists():
-        raise ConfigError(
-            f"{setting} takes the name of a file, but got a token itself", hint="name the file that contains the token"
-        )
+    for pattern, what in (TOKEN, "a token"), (PEM, "a key or certificate"):
+        if re.search(pattern, str(path)) and not os.path.exists(str(path)):
+            raise ConfigError(
+                f"{setting} takes the name of a file, but got {what} itself", hint="name the file that contains it"
+            )
+
+
+__all__ = ["refuse_secret_as_path"]

@@ -52,8 +52,8 @@ class Credentials:
     ) -> None:
         if token is not None and token_file is not None:
             raise ConfigError("a client takes token or token_file, not both")
-        if token_file is not None:
-            refuse_secret_as_path(token_file, "token_file")
+        refuse_secret_as_path(token_file or "", "token_file")
+        refuse_secret_as_path(ca or "", "ca")
         self._group = {} if group is None else {GROUP_HEADER: quote(group, safe="")}
         self._token = None if token is None else _checked(token, "the token")
         self._token_file = None if token_file is None else _FollowedFile(Path(token_file), _read_token)

@@ -19,6 +19,7 @@ from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_size_bytes
 from raftkit_core.util.hosts import is_loopback
+from raftkit_core.util.token_secrets import refuse_secret_as_path
 
 OPTIONS = ("advertise", "advertise_clients", "clients", "default_group", "etcd_api", "insecure", "snapshot_rate")
 SNAPSHOT_RATE_MIN = 1024 * 1024
@@ -91,6 +92,8 @@ class HttpSettings(msgspec.Struct, frozen=True):
         base, _, query = url.partition("?")
         options = _read_options(url, query)
         security = Security() if security is None else security
+        for name in ("ca", "cert", "key", "clients_cert", "clients_key", "tokens"):
+            refuse_secret_as_path(getattr(security, name) or "", f"Security.{name}")
         if _read_flag(options, "insecure"):
             security = msgspec.structs.replace(security, insecure=True)
 
