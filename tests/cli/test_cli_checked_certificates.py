@@ -37,8 +37,9 @@ def write_ca(*, permitted=None, excluded=None, days=(-1, 100), is_ca=True):
 
 def is_accepted(host):
     files = Security(ca=Path("n1/ca.pem"), cert=Path("n1/node.pem"), key=Path("n1/node.key"))
-    own = TlsContexts(files, host)._own
-    return own.is_good and own.ids >= {"n1"}
+    contexts = TlsContexts(files, host)
+    contexts.check_own("n1")
+    return contexts.is_accepted
 
 
 def names_of(raftkit, path):

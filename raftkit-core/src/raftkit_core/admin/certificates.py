@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -51,10 +50,6 @@ class OwnCertificate(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
     is_early: bool = False
     """Whether it, or one of its CAs, was not valid yet."""
-
-    @property
-    def is_good(self) -> bool:
-        return not self.problems and time.time() < self.valid_until
 
 
 def examine(calling: ssl.SSLContext, called: ssl.SSLContext, *hosts: str) -> OwnCertificate:
