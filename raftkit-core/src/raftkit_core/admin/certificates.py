@@ -24,14 +24,14 @@ HANDSHAKE_ROUNDS_MAX = 16
 
 
 def certified_ids(certificate: Mapping[str, Any] | None) -> frozenset[NodeId]:
-    """Return the node ids in a verified certificate (``getpeercert()``): those in its ``raftkit:node:`` URIs or, if it
+    """Return the node ids in a verified certificate (``getpeercert()``): those in its ``raftkit:node:ID`` URIs or, if it
     has none, its DNS names other than ``localhost``."""
     names: tuple[tuple[str, str], ...] = () if not certificate else certificate.get("subjectAltName", ())
     return uri_ids(certificate) or frozenset(name for kind, name in names if kind == "DNS" and name != "localhost")
 
 
 def uri_ids(certificate: Mapping[str, Any] | None) -> frozenset[NodeId]:
-    """Return the node ids in the ``raftkit:node:`` URIs of a verified certificate."""
+    """Return the node ids in the ``raftkit:node:ID`` URIs of a verified certificate."""
     names: tuple[tuple[str, str], ...] = () if not certificate else certificate.get("subjectAltName", ())
     return frozenset(name.removeprefix(NODE_URI) for kind, name in names if kind == "URI" and name.startswith(NODE_URI))
 
