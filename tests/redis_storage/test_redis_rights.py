@@ -67,9 +67,9 @@ def test_the_readme_allows_every_command_of_every_script(server):
     """This includes the branches that no test runs."""
     sources = [each for module in (scripts, kv_scripts) for each in vars(module).values()]
     text = b"".join(each.source for each in sources if isinstance(each, scripts.Script)).decode()
-    words = re.findall(r"'([A-Z|]+)'", text.replace("'MEMORY', '", "'MEMORY|"))
+    words = re.findall(r"'([A-Z]+)'", text)
     commands = {word.lower() for word in words} & {name.decode() for name in server.command("COMMAND LIST")}
-    assert {"hset", "zcard", "hlen", "memory|usage"} <= commands
+    assert {"hset", "zcard", "hlen", "hstrlen"} <= commands
     allowed = {word[1:] for word in acl_line().split() if word.startswith("+")}
     for category in [each[1:] for each in allowed if each.startswith("@")]:
         allowed |= {name.decode() for name in server.command("ACL", "CAT", category)}
@@ -83,7 +83,7 @@ def test_the_hint_for_a_missing_right_names_those_of_the_readme():
 
 
 @pytest.mark.parametrize("how", ["removed", "forbidden"])
-async def test_a_node_serves_without_memory_usage_and_reports_no_size(start_redis, tmp_path, how):
+async def test_a_node_serves_without_memory_usage_and_reports_no_size_of_its_log(start_redis, tmp_path, how):
     server = start_redis(rename_command="MEMORY ") if how == "removed" else start_redis()
     if how == "forbidden":
         server.command("ACL", "SETUSER", "default", "-memory")
@@ -93,5 +93,5 @@ async def test_a_node_serves_without_memory_usage_and_reports_no_size(start_redi
         await cluster.stop("n1")
         raft = await cluster.start("n1")
         await cluster.has_all_keys("n1")
-        assert await raft.machine.measure_state_bytes() is None
+        assert await raft.machine.measure_state_bytes() > 0
         assert (await raft.status()).storage.size_bytes == 0
