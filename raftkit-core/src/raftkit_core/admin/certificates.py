@@ -24,8 +24,8 @@ HANDSHAKE_ROUNDS_MAX = 16
 
 
 def certified_ids(certificate: Mapping[str, Any] | None) -> frozenset[NodeId]:
-    """Return the node ids in a verified certificate (``getpeercert()``): those in its ``raftkit:node:ID`` URIs or, if it
-    has none, its DNS names other than ``localhost``."""
+    """Return the node ids in a verified certificate (``getpeercert()``): those in its ``raftkit:node:ID`` URIs or, if
+    it has none, its DNS names other than ``localhost``."""
     names: tuple[tuple[str, str], ...] = () if not certificate else certificate.get("subjectAltName", ())
     return uri_ids(certificate) or frozenset(name for kind, name in names if kind == "DNS" and name != "localhost")
 
