@@ -179,8 +179,7 @@ def test_the_audit_line_has_the_path_and_the_index(run, caplog):
     assert "secret" not in caplog.text
 
 
-def test_a_client_without_previews_corrects_nothing(run, monkeypatch):
-    before = state(run, "get users ann credit")["value"]
+def test_a_client_without_previews_corrects_with_a_warning(run, monkeypatch):
     monkeypatch.setattr(HttpClusterClient, "state_preview", ClusterClient.state_preview)
     assert "cannot preview" in run("state", "set", "users", "ann", "credit", "3").stderr
-    assert state(run, "get users ann credit")["value"] == before != 3
+    assert state(run, "get users ann credit")["value"] == 3

@@ -105,7 +105,7 @@ class Peers:
             if now() >= deadline:
                 raise self._refusal(answer, is_running)
             await asyncio.sleep(ASK_AGAIN_SECONDS)
-        return answer.is_autopilot_on is True
+        return answer.is_autopilot_on
 
     async def _ask(self, seeds: Sequence[str], known: Sequence[str], cluster_id: str | None) -> QuorumAnswer:
         return await ask_for_quorum(self._network, seeds, known, self._identity(cluster_id), self._timeout)

@@ -80,7 +80,7 @@ def _response(request: web.Request, node_id: NodeId) -> web.Response:
     if request.method in ("GET", "HEAD") and request.path == "/livez":
         response = success(request, "health", HealthAnswer(node=node_id, alive=True))
     else:
-        # Use the error that a client also gets for a closed port, so that clients of all releases ask another node.
+        # Use the error that a client also gets for a closed port, so that it asks another node.
         starting = Unreachable(
             f"{node_id} is starting: it reads its data",
             hint="wait, or ask another node",
