@@ -4,7 +4,7 @@ import io
 import json
 import tracemalloc
 from dataclasses import dataclass
-from datetime import UTC, datetime, time
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from typing import Annotated, Literal
 
@@ -33,6 +33,7 @@ class Fields:
     paid: bool = False
     at: datetime | None = None
     opens_at: time | None = None
+    day: date | None = None
     code: bytes = b""
     parts: tuple[Decimal, ...] = ()
     codes: tuple[bytes, ...] = ()
@@ -110,6 +111,14 @@ READ = [
     ("csv", "id,at\n1,2030-01-02 9:30\n2,2030-01-02T09:30\n", "at", [datetime(2030, 1, 2, 9, 30)] * 2),
     ("csv", "id,at\n1,2030-01-02 09:30+00:00\n", "at", [datetime(2030, 1, 2, 9, 30, tzinfo=UTC)]),
     ("csv", "ID,Opens At\n1,9:30\n2,09:30\n3,9:30:00\n", "opens_at", [time(9, 30)] * 3),
+    ("csv", 'id,opens_at\n1,"09:30:00,5"\n2,09:30:00.5\n', "opens_at", [time(9, 30, 0, 500_000)] * 2),
+    (
+        "csv",
+        "id,at\n1,2030-01-02t09:30z\n2,2030-01-02 09:30:00 +0000\n",
+        "at",
+        [datetime(2030, 1, 2, 9, 30, tzinfo=UTC)] * 2,
+    ),
+    ("csv", "id,day\n1,2030-01-02\n", "day", [date(2030, 1, 2)]),
     ("json", r'[{"id":1,"code":"\\x00ff41"},{"id":2,"code":"AP9B"}]', "code", [b"\0\xffA"] * 2),
     ("jsonl", r'{"id":1,"codes":["\\x00","/w=="]}', "codes", [(b"\0", b"\xff")]),
     ("jsonl", '{"id":1,"by_code":{"/w==":1}}', "by_code", [{b"\xff": 1}]),
@@ -148,6 +157,15 @@ REFUSED = [
     ("csv", 'id,price\n1,"1,234"\n', "price must be a number"),
     ("csv", "id\n1.23457E+15\n", "id must be a whole number"),
     ("csv", "id,at\n1,45000\n", "at must be a time such as"),
+    *(
+        ("csv", f"id,opens_at\n1,{each}\n", "line 2: opens_at must be")
+        for each in ("12", "0930", "12+01:00", "9:30.5", "9:30 PM", "25:00")
+    ),
+    *(
+        ("csv", f"id,at\n1,2030-{each}\n", "line 2: at must be")
+        for each in ("01-02 12", "01-02+01:00", "02-30 09:30", "W01-1")
+    ),
+    ("csv", "id,day\n1,20300102\n", "line 2: day must be a date"),
 ]
 
 

@@ -7,6 +7,8 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import date, datetime, time
 from itertools import chain, dropwhile
 from typing import Any, BinaryIO, NamedTuple
 
@@ -23,8 +25,10 @@ _THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")
 _CODE = re.compile(r"\+|-?0\d")
 """How a phone number or a postal code may begin, which would lose that as a number."""
 _SKIP_SPACES = "add --skip-spaces to skip the spaces after each delimiter"
-_TIME_PATTERNS = {"date": r"\d{4}-\d\d-\d\d", "date-time": r"\d{4}-\d\d-\d\d", "time": r"\d?\d:\d\d"}
-"""How such a value must begin. pydantic would read a spreadsheet's serial number as seconds since 1970."""
+_CLOCK = r"\d\d:\d\d(:\d\d([.,]\d+)?)?($| ?[-+Z])"
+_DAY = rf"\d{{4}}-\d\d-\d\d($|[ T_]{_CLOCK})"
+_TIME_PATTERNS = {"date": _DAY, "date-time": _DAY, "time": _CLOCK}
+"""How such a value must begin. ``fromisoformat`` would also read 12 as noon, and 2030-01-02+01 as one o'clock."""
 _WANTED_CELLS = {
     "integer": "a whole number such as 1234",
     "number": "a number such as 1234.5",
@@ -205,8 +209,8 @@ class CsvRows:
             if (start := _TIME_PATTERNS.get(format_of(choice))) is None:
                 is_hex = choice.get("contentEncoding") == "base64" and word.startswith("\\x")
                 return word if is_hex else text
-            if re.match(start, word):
-                return _with_full_time(word)
+            with suppress(ValueError):
+                return _iso_text(word, start)
         wanted = dict.fromkeys(_WANTED_CELLS.get(format_of(each)) or _WANTED_CELLS[kind_of(each)] for each in choices)
         advice = f"; in PostgreSQL, select to_json({name}) as {name}" if "array" in kinds and word[:1] == "{" else ""
         raise ValueError(f"{name} must be {' or '.join(wanted)}, not {text[:60]!r}{advice}")
@@ -279,11 +283,13 @@ def _cells(row: list[str], source: str, skips_spaces: bool) -> Iterator[_Cell]:
         position += len(text) + 1 + (2 + text.count('"') if is_quoted else 0)
 
 
-def _with_full_time(word: str) -> str:
-    """Add what spreadsheets omit in ``9:30``, and PostgreSQL in the offset ``+01``."""
-    word = re.sub(r"(^| )(?=\d:)", r"\g<1>0", word)
-    word = re.sub(r"(^|[ T])\d\d:\d\d(?=$|[-+Z])", r"\g<0>:00", word)
-    return re.sub(r"(:[\d.]+[-+]\d\d)$", r"\1:00", word)
+def _iso_text(word: str, start: str) -> str:
+    """Write a date or time in full, as every decoder takes it. Spreadsheets write 9:30. Raises: ValueError."""
+    word = re.sub(r"(^| )(?=\d:)", r"\g<1>0", word.upper())
+    if not re.match(start, word):
+        raise ValueError(word)
+    kind = time if start == _CLOCK else datetime if ":" in word else date
+    return kind.fromisoformat(word).isoformat()
 
 
 def _may_begin_with_space(choice: Schema, text: str) -> bool:
