@@ -187,7 +187,7 @@ def test_a_published_snapshot_counts_in_the_vote_check_after_a_restart() -> None
     engine.handle_vote(VoteRequest(vote(4, "n2"), log_id(2, "n2", 5)), store_of("n2"), 7, 5.0)
     assert engine.take_commands() == [Respond(0, 7, VoteResponse(ME, LEADER, False, at))]
     engine.handle_elect(6.0)
-    assert engine.take_commands() == [SendPreVote(("n2", "n3"), VoteRequest(vote(4), at))]
+    assert engine.take_commands() == [SendPreVote(("n2", "n3"), VoteRequest(vote(5), at))]
 
 
 def test_the_response_after_an_install_is_dropped_if_the_vote_changed_meanwhile() -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from raftkit_core.engine.commands import Respond, SaveVote
 from raftkit_core.engine.handlers.server_state import ServerStateHandler
-from raftkit_core.engine.parts import RESTORE_GAP, EngineParts
+from raftkit_core.engine.parts import EngineParts
 from raftkit_core.engine.quorum import quorum_value
 from raftkit_core.types.ids import RequestId
 from raftkit_core.types.log_id import LogId, index_of, log_id_lt, max_log_id
@@ -102,9 +102,8 @@ class VoteHandler:
             or (self.leads_with_quorum(now) and not self._is_transferring_to(request))
             or self._refuses_log(request, mine)
         )
-        if index_of(mine) - index_of(request.last_log_id) >= RESTORE_GAP:
-            # After a restore only this node can win, but the others vote for each other. Without pre-votes, their terms
-            # would stay ahead of its campaigns.
+        if log_id_lt(request.last_log_id, mine):
+            # Perhaps only this node can win. Without pre-votes, the candidate's term could stay ahead of its campaigns.
             parts.term_hint = max(parts.term_hint, request.vote.term)
         if refused or not self.update_vote(request.vote, now):
             response = VoteResponse(parts.config.store_id, state.vote, False, mine)
