@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkit_core import Node, hookimpl, open_raft
-from raftkit_core.errors import StoreInUse
+from raftkit_core.errors import ChangeMembershipError, StoreInUse
 from raftkit_core.network.memory import MemoryHub, MemoryNetworkFactory
 from raftkit_core.node.raft import Raft
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
@@ -48,7 +48,9 @@ class Places:
     def raftkit_register_network(self, registry: Any) -> None:
         registry.add("place", lambda url, context: Listener("places", url.path))
 
-    async def start(self, place: str, *, disk: str | None = None, given: str | None = None) -> Raft:
+    async def start(
+        self, place: str, *, disk: str | None = None, given: str | None = None, alone: bool = False
+    ) -> Raft:
         """Start the node of ``disk`` at the address ``place``, which begins with its id. ``given`` selects the
         addresses in ``initial_cluster``: ``old`` or ``new``."""
         node_id = place.partition("-")[0]
@@ -58,7 +60,7 @@ class Places:
             storage=f"disk:{disk or node_id}",
             network=f"place:{place}",
             entropy=Random(place),
-            initial_cluster=members(given) if given else None,
+            initial_cluster=members(given, [node_id] if alone else ALL) if given else None,
             plugins=[self],
             clock=VirtualClock(),
         )
@@ -85,8 +87,8 @@ class Listener(MemoryNetworkFactory):
         return Node(f"memory:places/{self.node_id}", client=f"clients:{self.node_id}")
 
 
-def members(where: str) -> dict[str, Node]:
-    return {node_id: Node(f"memory:places/{node_id}-{where}") for node_id in ALL}
+def members(where: str, node_ids: Iterable[str] = ALL) -> dict[str, Node]:
+    return {node_id: Node(f"memory:places/{node_id}-{where}") for node_id in node_ids}
 
 
 def addresses(raft: Raft) -> set[str]:
@@ -187,6 +189,45 @@ async def test_a_cloned_cluster_that_was_cut_off_and_the_original_never_mix() ->
         assert (after.current_leader, after.current_term) == (before.current_leader, before.current_term)
         assert (await rafts[2].read(Get("k"))).value == b"v"
         assert [raft.fatal for raft in (*rafts, *clones)] == [None] * 5
+
+
+@asynccontextmanager
+async def lone_node() -> AsyncIterator[Places]:
+    """The only node of a cluster, which runs at its old address."""
+    async with AsyncExitStack() as stack:
+        places = Places(stack)
+        raft = await places.start("n1-old", given="old", alone=True)
+        await raft.wait(20).any_leader()
+        await raft.write(Put("k", b"v"))
+        yield places
+
+
+async def grow(places: Places, first: Raft) -> None:
+    second = await places.start("n2-new")
+    await first.set_members({"n1": first.metrics().value.membership.membership.nodes["n1"], **members("new", ["n2"])})
+    await second.write(Put("k", b"through n2"))
+
+
+async def test_a_lone_node_records_the_new_address_of_its_initial_cluster() -> None:
+    async with lone_node() as places:
+        await places.stop("n1-old")
+        first = await places.start("n1-new", given="new", alone=True)
+        await first.wait(10).metrics(lambda m: addresses(first) == {"new"}, "the address in the log")
+        await grow(places, first)
+
+
+@pytest.mark.parametrize("given", [None, "old", "wrong"])
+async def test_a_lone_node_at_an_unrecorded_address_serves_but_gets_no_voter(given: str | None) -> None:
+    async with lone_node() as places:
+        await places.stop("n1-old")
+        first = await places.start("n1-new", given=given, alone=True)
+        await asyncio.sleep(100)
+        assert ((await first.read(Get("k"))).value, addresses(first)) == (b"v", {"old"})
+        with pytest.raises(ChangeMembershipError, match="could not call n1") as refused:
+            await grow(places, first)
+        assert refused.value.hint.endswith("raftkit member rejoin n1 --url memory:places/n1-new")
+        await first.change_membership(SetNodes(members("new", ["n1"])))
+        await first.change_membership(["n1", "n2"])
 
 
 async def test_a_member_that_moves_keeps_its_address_for_clients() -> None:

@@ -23,6 +23,8 @@ log = logging.getLogger("raftkit.runtime")
 
 MEMBER_HELLO_TIMEOUT = 2.0
 """Seconds to wait for a member's response to the handshake before concluding that it is not at that address."""
+LONE_PAUSES = (0, 2, 8, 30)
+"""Seconds before each attempt of a sole voter. Its new name may take a while to resolve."""
 
 
 class _View(LogView, PeersView, Protocol):
@@ -46,17 +48,30 @@ class MovedCluster:
         """
         engine = self._core.engine
         given = {node_id: self._canonical(node) for node_id, node in given.items()}
-        while self._names_new_addresses(given):
+        if len(engine.effective.voter_ids) == 1:
+            await self._find_alone(given)
+            return
+        while len(engine.effective.voter_ids) > 1 and self._names_new_addresses(given):
             self._core.check_running()
             if not engine.hears_leader(self._core.clock.monotonic()) and await self._try_move(given):
                 return
             await asyncio.sleep(self._core.config.election_timeout_max_ms / 1000)
 
+    async def _find_alone(self, given: Mapping[NodeId, Node]) -> None:
+        """A sole voter leads without its address, which only later members need. So it soon gives up."""
+        engine = self._core.engine
+        for pause in LONE_PAUSES:
+            await asyncio.sleep(pause)
+            if engine.effective.voter_ids != (engine.config.id,) or not self._names_new_addresses(given):
+                return
+            self._core.check_running()
+            if await self._try_move(given):
+                return
+
     def _names_new_addresses(self, given: Mapping[NodeId, Node]) -> bool:
-        """Whether ``given`` has a new address for every member. Always False for a sole voter, which can lead without
-        reaching anybody."""
+        """Whether ``given`` has a new address for every member."""
         members = self._core.engine.effective
-        return len(members.voter_ids) > 1 and all(
+        return all(
             node_id in given and given[node_id].peer != self._canonical(node).peer
             for node_id, node in members.nodes.items()
         )
