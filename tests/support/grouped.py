@@ -15,7 +15,7 @@ plugins = cache(load_plugins)
 def opening(folder, urls, group, node="n1", **options):
     members = {f"n{number}": Node(url) for number, url in enumerate(urls, 1)}
     usual = {"storage": "segments:log", "data_dir": folder / node / group, "initial_cluster": members}
-    return open_raft(node, group=group, network=members[node].peer, plugins=plugins(), **usual | options)
+    return open_raft(node, group=group, plugins=plugins(), **usual | {"network": members[node].peer} | options)
 
 
 async def serve(openings, pause):

@@ -55,17 +55,16 @@ async def keys(raft):
     return [each.key for each in await raft.kv_list("")]
 
 
-async def test_a_group_that_was_always_alone_serves_clients_that_name_none(led, urls):
-    for key in "ab":
-        async with led("east") as east, Client(urls) as client:
-            await client.kv_put(key, b"")
-            assert key in await keys(east)
+async def test_the_default_group_of_an_address_serves_clients_that_name_none(led, urls):
+    network = f"{urls[0]}?default_group=east"
+    async with led("east", network=network) as east:
+        assert "group=" not in (await get(urls, "/metrics"))[1]
+        async with led("default", network=network) as other, Client(urls) as client:
+            await client.kv_put("k", b"")
+            assert (await keys(east), await keys(other)) == (["k"], [])
 
 
-@pytest.mark.parametrize("order", [("audit", "default"), ("default", "audit"), ("audit", "stock")])
-async def test_a_group_that_has_shared_its_address_never_stands_in_for_default(led, urls, order):
-    async with led(order[0]), led(order[1]):
-        pass
+async def test_a_named_group_never_stands_in_for_default(led, urls):
     async with led("audit") as audit, Client(urls, timeout=0.5) as client:
         with pytest.raises(Unreachable, match="'default' is not open at this node, which serves audit") as refused:
             await client.kv_put("k", b"")
@@ -76,22 +75,12 @@ async def test_a_group_that_has_shared_its_address_never_stands_in_for_default(l
 @pytest.mark.parametrize("kind", [Client, HttpClusterClient])
 async def test_a_client_keeps_to_the_group_that_it_first_reached(led, urls, kind):
     async with kind(urls, discover=False) as client:
-        async with led("größe"):
+        async with led("größe", network=f"{urls[0]}?default_group=größe"):
             await client.kv_put("a", b"")
         async with led("default") as default, led("größe") as first:
             await client.kv_get("a")
             await client.kv_put("b", b"")
             assert (await keys(first), await keys(default)) == (["a", "b"], [])
-
-
-async def test_no_client_settles_on_a_group_without_data(tmp_path, led, urls):
-    async with opening(tmp_path, urls, "audit", initial_cluster=None), Client(urls) as client:
-        assert (await client.status()).group == "audit"
-        with pytest.raises(Unreachable, match="belongs to no cluster yet"):
-            await client.kv_put("k", b"", timeout=0.5)
-        async with led("default") as default:
-            await client.kv_put("k", b"")
-            assert await keys(default) == ["k"]
 
 
 async def test_writes_locks_and_watches_pass_a_node_without_their_group(tmp_path, led, urls):

@@ -90,9 +90,6 @@ class Identity:
     async def save_settling(self, level: int, since: int) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, settling=(level, since)))
 
-    async def save_shared_address(self) -> None:
-        await self._change(lambda current: msgspec.structs.replace(current, has_shared_address=True))
-
     async def save_initial_digest(self, digest: str | msgspec.UnsetType) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, initial_digest=digest))
 

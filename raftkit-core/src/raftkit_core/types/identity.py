@@ -66,7 +66,7 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     """A feature version of the system machine that was not enabled yet when this node stopped as its cluster's only
     member, and the wall-clock time of the first such stop, in seconds."""
     has_shared_address: bool | UnsetType = UNSET
-    """Set once another group has been served at this node's address."""
+    """Unused. Releases up to 0.1.23 set it once another group has been served at this node's address."""
     initial_digest: str | UnsetType = UNSET
     """The digest of an application's own state machine before the first entry, until a peer's snapshot replaces the
     state. Nodes that differ in it have started with data that is not in the log."""
