@@ -77,14 +77,15 @@ def test_a_client_only_file_is_valid_and_an_empty_file_is_reported(raftkit: Any,
     ("setting", "told"),
     [
         ('data_dir = "$HOME/data"', "[node] data_dir: $HOME is taken literally"),
-        ('data_dir = "/srv/${NODE}"', "[node] data_dir: ${NODE} is taken literally"),
-        ('data_dir = "/srv/raftkit_$USER"', "[node] data_dir: $USER is taken literally"),
+        ('data_dir = "${NODE}"', "[node] data_dir: ${NODE} is taken literally"),
+        ('data_dir = "raftkit_$USER"', "[node] data_dir: $USER is taken literally"),
         ('data_dir = "~/data"', None),
         ('data_dir = "share$/a$b"', None),
     ],
 )
 def test_a_variable_in_a_path_gets_a_warning(raftkit: Any, setting: str, told: str | None) -> None:
-    Path("$FOLDER").mkdir()
+    for existing in ("$HOME/data", "${NODE}", "raftkit_$USER"):  # a new one is refused
+        Path("$FOLDER", existing).mkdir(parents=True)
     Path("$FOLDER/n1.toml").write_text(NODE.replace('id = "n1"', f'id = "n1"\n{setting}').replace("c4nary", "$ECRET"))
     warnings = raftkit.json("config", "check", "$FOLDER/n1.toml")["data"]["warnings"]
     assert [each.partition(",")[0] for each in warnings] == [told] * bool(told)

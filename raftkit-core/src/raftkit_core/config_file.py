@@ -22,6 +22,7 @@ node of ``initial_cluster`` is its peer address, or a table with ``peer``, ``cli
 
 from __future__ import annotations
 
+import os
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
@@ -32,6 +33,7 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from raftkit_core.config import AnySnapshotPolicy, Config, LogBytesSinceLast, LogsSinceLast, Never
+from raftkit_core.defaults import DEFAULT_DATA_DIR
 from raftkit_core.errors import ConfigError
 from raftkit_core.types.autopilot import tags_problem
 from raftkit_core.types.ids import is_node_id
@@ -43,6 +45,10 @@ from raftkit_core.util.text_files import TooLarge, read_text
 from raftkit_core.util.token_secrets import refuse_secret_as_path
 
 T = TypeVar("T")
+
+VARIABLE = re.compile(r"\$\{[^}]*\}|(?<![A-Za-z0-9])\$[A-Za-z_]\w*")
+"""A variable of a shell, which a file does not expand."""
+_RELATIVE_URL = re.compile(r"[^:]+:[^/?]")
 
 
 class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -191,6 +197,29 @@ def read_node_text(path: Path) -> str:
         raise ConfigError(f"{path} cannot be read: {error}", hint="save it as UTF-8") from error
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from error
+
+
+def data_dir_of(file: NodeFile, node_id: str, storage: object) -> Path:
+    """Return the folder of a node that no flag or argument gives one. ``storage`` is None if nothing names it.
+
+    Raises: ConfigError if the node would create its log in a folder that a later start may not find.
+    """
+    folder, home = file.data_dir or DEFAULT_DATA_DIR / node_id, Path(file.origin).parent
+    has_log_elsewhere = storage is not None and not (isinstance(storage, str) and _RELATIVE_URL.match(storage))
+    if has_log_elsewhere or os.path.lexists(folder):
+        return folder
+    if file.data_dir is None and home.resolve() != Path.cwd().resolve():
+        raise ConfigError(
+            f"{file.origin} names no data_dir, and the working directory has no {folder}",
+            hint=f"write the folder's absolute path in [node] data_dir; if {node_id} has run before, its data is in"
+            f" {folder} below the working directory of that start",
+        )
+    if found := VARIABLE.search(str(folder.relative_to(home) if folder.is_relative_to(home) else folder)):
+        raise ConfigError(
+            f"{file.origin}: [node] data_dir has {found[0]}, but the file has no variables",
+            hint="write the path itself, or give it when the node starts: data_dir=PATH",
+        )
+    return folder
 
 
 def written_keys(path: Path) -> frozenset[str]:

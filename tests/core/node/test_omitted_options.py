@@ -48,44 +48,18 @@ async def test_an_empty_folder_gets_segments(tmp_path):
     assert await read(tmp_path, storage="segments:log") == b"value"
 
 
-async def test_an_empty_folder_gets_sqlite_with_a_config_file(tmp_path):
-    (tmp_path / "raftkit.toml").touch()
-    await write(tmp_path / "n1", config_file=tmp_path / "raftkit.toml")
-    assert await read(tmp_path / "n1", storage="sqlite:raft.db") == b"value"
-
-
-@pytest.fixture
-def without_sqlite(tmp_path):
-    """A raftkit.toml with which no plugin provides SQLite."""
-    file = tmp_path / "without.toml"
-    file.write_text('[plugins]\ndisable = ["sqlite"]\n')
-    return file
-
-
-async def test_without_sqlite_an_empty_folder_gets_segments_and_keeps_them_later(tmp_path, without_sqlite):
-    await write(tmp_path / "n1", config_file=without_sqlite)
-    (tmp_path / "raftkit.toml").touch()
-    assert await read(tmp_path / "n1", config_file=tmp_path / "raftkit.toml") == b"value"
-    assert await read(tmp_path / "n1", storage="segments:log") == b"value"
-    await raftkit(tmp_path / "n1", "storage", "verify")
-
-
-async def test_without_sqlite_commands_fill_an_empty_folder_with_segments(tmp_path, without_sqlite):
-    await write(tmp_path / "old")
+async def test_commands_fill_an_empty_folder_with_segments(tmp_path):
+    await write(tmp_path / "old", storage="sqlite:raft.db")
     await raftkit(tmp_path / "old", "storage", "backup", str(tmp_path / "backup"))
-    words = ["-c", str(without_sqlite), "storage", "restore", str(tmp_path / "backup")]
-    await raftkit(tmp_path / "new", *words)
+    await raftkit(tmp_path / "new", "storage", "restore", str(tmp_path / "backup"))
     assert (tmp_path / "new/log/manifest").exists()
 
 
-async def test_without_sqlite_no_new_log_begins_beside_a_database_or_other_files(tmp_path, without_sqlite):
+async def test_without_sqlite_no_new_log_begins_beside_a_database(tmp_path):
+    (file := tmp_path / "without.toml").write_text('[plugins]\ndisable = ["sqlite"]\n')
     await write(tmp_path / "n1", storage="sqlite:raft.db")
     with pytest.raises(UnknownScheme, match="sqlite"):
-        await read(tmp_path / "n1", config_file=without_sqlite)
-    (tmp_path / "n1/raft.db").rename(tmp_path / "n1/other.db")
-    with pytest.raises(UnknownScheme, match="sqlite"):
-        await read(tmp_path / "n1", config_file=without_sqlite)
-    assert not (tmp_path / "n1/log").exists()
+        await read(tmp_path / "n1", config_file=file)
 
 
 def test_the_docstring_of_open_raft_lists_every_parameter():

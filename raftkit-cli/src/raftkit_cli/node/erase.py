@@ -24,7 +24,7 @@ from raftkit_core.offline.machine import applied_by
 from raftkit_core.offline.move import MOVED, MOVING
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.storage.found import storage_of_command
+from raftkit_core.storage.found import storage_in
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import index_of
@@ -241,7 +241,7 @@ async def _has_left(request: Request) -> bool | None:
 async def _other_logs(request: Request, log: _Log) -> list[_Log]:
     """The logs besides ``log`` that the node may run on: the one in its settings, and the one in its folder."""
     found = []
-    in_folder = storage_of_command(request.settings.data_dir, request.settings.plugins.try_find)
+    in_folder = storage_in(request.settings.data_dir)
     for url in dict.fromkeys((request.usual.storage, in_folder)):
         if url != request.settings.storage:
             settings = copy.copy(request.settings)

@@ -26,7 +26,7 @@ from raftkit_core.offline.machine import applied_by
 from raftkit_core.offline.move import MOVED, MOVING
 from raftkit_core.offline.store import read_log_end
 from raftkit_core.storage.data_folder import DataFolder, Rejoin
-from raftkit_core.storage.found import storage_of_command
+from raftkit_core.storage.found import storage_in
 from raftkit_core.storage.segments.files import give_to_folder_owner
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import next_index
@@ -158,7 +158,7 @@ async def _check_is_own(settings: NodeSettings, store: _Store, places: Places) -
         problem = f"this log is only a copy ({store.identity.retired})"
     elif not store.exists:
         other = copy.copy(settings)
-        other.storage = storage_of_command(settings.data_dir, settings.plugins.try_find)
+        other.storage = storage_in(settings.data_dir)
         if other.storage != settings.storage:
             found = await _read_store(other, reads_entries=False)
             if found.exists and not (found.identity and found.identity.retired):

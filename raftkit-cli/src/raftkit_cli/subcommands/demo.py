@@ -24,7 +24,7 @@ from raftkit_cli.invocation.output import wrapped
 from raftkit_cli.invocation.paths import GivenPath
 from raftkit_cli.invocation.plugins import check_schemes, has_keys
 from raftkit_cli.plugins.samples import read_commands
-from raftkit_core.defaults import NEW_CLUSTER_STORAGE
+from raftkit_core.defaults import DEFAULT_STORAGE
 from raftkit_core.util.shell_words import shell_word
 
 DEMO_CONTEXT = "demo"
@@ -177,7 +177,7 @@ def _storage_url(text: str) -> str:
     scheme, _, rest = text.partition(":")
     if rest or scheme == "memory":
         return text if rest else "memory:"
-    return NEW_CLUSTER_STORAGE if scheme == "segments" else f"{scheme}:raft.db"
+    return DEFAULT_STORAGE if scheme == "segments" else f"{scheme}:raft.db"
 
 
 async def _within(scenario: Scenario, deadline_s: float) -> None:
