@@ -10,11 +10,11 @@ from raftkit_core.errors import ConfigError
 def test_node_run_freezes_unless_its_file_says_otherwise(raftkit, tmp_path, monkeypatch, line, expected):
     found, read = [], NodeSettings.of
 
-    def read_and_stop(*arguments):
-        found.append(read(*arguments).config.freeze_gc)
+    def read_and_stop(*arguments, **options):
+        found.append(read(*arguments, **options).config.freeze_gc)
         raise ConfigError("the test ends here")
 
     monkeypatch.setattr(NodeSettings, "of", read_and_stop)
     (tmp_path / "n1.toml").write_text(f"[raft]\n{line}\n")
-    raftkit("node", "run", "--id", "n1", "-c", str(tmp_path / "n1.toml"))
+    raftkit("node", "run", "--id", "n1", "--data-dir", "n1", "-c", str(tmp_path / "n1.toml"))
     assert found == [expected]

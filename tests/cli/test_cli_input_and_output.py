@@ -54,6 +54,18 @@ def test_standard_input_larger_than_any_entry_is_refused(raftkit: Any, command: 
     assert not raftkit.cluster.keys
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_transaction_is_read_as_editors_save_it(raftkit: Any, encoding: str) -> None:
+    raftkit.json("kv", "transaction", "-", stdin="put city Zürich\r\nput zip 8001\r\n".encode(encoding))
+    (commands,) = (given for name, given in raftkit.cluster.calls if name == "kv_transaction")
+    assert [(each.key, each.value.decode()) for each in commands] == [("city", "Zürich"), ("zip", "8001")]
+
+
+def test_a_transaction_in_another_encoding_is_refused(raftkit: Any) -> None:
+    error = raftkit.json("kv", "transaction", "-", stdin="put city Zürich".encode("latin-1"), code=2)["error"]
+    assert "line 1 is not UTF-8" in error["message"]
+
+
 def test_too_many_commands_are_refused_before_they_are_parsed(raftkit: Any) -> None:
     error = raftkit.json("kv", "transaction", "-", stdin="nonsense\n" * 129, code=2)["error"]
     assert "129 commands, 1 to 128 are allowed" in error["message"]

@@ -85,7 +85,7 @@ def test_the_data_of_a_durable_machine_belongs_to_a_sound_store(raftkit: Any, ke
     keeper.make_durable("n1")
     words = ["--id", "n1", "--state-machine", "sqlite-kv:kv.db"]
     assert raftkit.json("storage", "verify", *words)["data"]["findings"] == []
-    unnamed = raftkit.json("storage", "verify", "--id", "n1", code=10)["error"]
+    unnamed = raftkit.json("storage", "verify", "--id", "n1", "--state-machine", "kv", code=10)["error"]
     assert "--state-machine sqlite-kv:kv.db" in unnamed["hint"]
     assert "rejoin" not in unnamed["hint"]
     assert "--state-machine" in raftkit.json("storage", "backup", "x.backup", "--id", "n1", code=10)["error"]["hint"]
@@ -139,7 +139,6 @@ def test_a_store_of_a_replicated_class_is_checked_copied_and_recovered(
     def add(folder: str, **options: Any) -> int:
         with open_raft(
             "n1",
-            storage="sqlite:raft.db",
             network="memory:tally",
             data_dir=folder,
             state_machine=tally,

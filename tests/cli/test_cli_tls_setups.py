@@ -150,6 +150,7 @@ def test_a_single_node_turns_on_tls(raftkit):
         nodes.stop("n1")
         nodes.start("n1", "https")
         soon(lambda: raftkit("kv", "get", "a", *access, endpoint=secured).exit_code == 0)
-        soon(lambda: f"raftkit member rejoin n1 --url {secured}" in Path("n1.log").read_text())
-        raftkit.json("member", "rejoin", "n1", "--url", secured, "--yes", *access, endpoint=secured)
-        assert secured in raftkit("member", "list", *access, endpoint=secured).stdout
+        soon(lambda: secured in raftkit("member", "list", *access, endpoint=secured).stdout)
+        assert "member rejoin" not in Path("n1.log").read_text()
+        raftkit.json("member", "rejoin", "n1", "--url", secured, "--yes", *access, endpoint=secured)  # does no harm
+        assert raftkit("kv", "get", "a", *access, endpoint=secured).stdout == "1"

@@ -494,7 +494,7 @@ async def test_clients_name_the_group_where_several_share_an_address(tmp_path: P
         )
 
     async with opened("orders") as orders:
-        async with Client([url]) as client:
+        async with Client([url], group="orders") as client:
             await client.kv_put("a", b"orders")
         stock, fresh = await asyncio.gather(opened("stock"), opened("größe"))
         async with Client([url], group="stock") as client, Client([url], group="größe") as other:
