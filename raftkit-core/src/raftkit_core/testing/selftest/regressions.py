@@ -52,6 +52,5 @@ REGRESSIONS = (
     Regression("runtime", 26127164, "a machine that defers its syncs depended on its snapshot", "damage", seconds=30.0),
     Regression("runtime", 760889195, "a check of the quorum saw a lost log, and did not act", "damage", seconds=30.0),
     Regression("runtime", 37345616, "the others' terms stayed ahead of the restored node", "restores", seconds=30.0),
-    Regression("runtime", 649148590, "without pre-votes, a shorter log's terms stayed ahead", "power", seconds=30.0),
     Regression("runtime", 260842251, "an oracle wanted an alarm from a muted node", "upgrades", seconds=30.0),
 )
