@@ -17,6 +17,7 @@ from raftkit_core.state_machine.interface import ApplyBatch, NoneRefused, RaftSt
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.conformance.machine_case import Opener, apply, batch_of
 from raftkit_core.testing.conformance.state_machine import StateMachineConformance
+from raftkit_core.testing.run_kit import run_kit
 from raftkit_core.types.kv import Put
 from raftkit_sqlite import SqliteKvStateMachine
 
@@ -142,3 +143,30 @@ async def test_the_kit_rejects_a_refusal_in_results_that_claim_to_contain_none()
     await apply(Careless(), batch_of(1, [Put("a", b"1")]))
     with pytest.raises(AssertionError, match="M2"):
         await apply(Careless(), batch_of(1, [Put("a", b"1", if_revision=7)]))
+
+
+class Sharing(KvStateMachine):
+    """Returns one list for all commands, as a machine does that returns a record of its state."""
+
+    def apply(self, batch: ApplyBatch) -> Sequence[Any]:
+        shared = vars(self).setdefault("shared", [])
+        shared += [result for result in super().apply(batch) if not isinstance(result, Exception)]
+        return [shared] * len(batch.entries)
+
+
+class Merging(Bank):
+    def set_state(self, state: dict[str, int]) -> None:
+        self.accounts.update(state)
+
+
+@pytest.mark.parametrize(
+    ("kit", "machine", "case"),
+    [
+        (StateMachineConformance, Sharing, "m2_later_commands_do_not_change_a_result"),
+        (TestSimpleStateMachine, Merging, "m4_a_restore_leaves_nothing"),
+    ],
+)
+def test_the_kit_finds_a_shared_result_and_a_restore_that_merges(kit: type, machine: type, case: str) -> None:
+    [result] = run_kit(type("Kit", (kit,), {"opener": lambda self: machine}), only=lambda name: case in name)
+    assert result.outcome == "failed"
+    assert machine is Merging or "is a part of the state" in result.text

@@ -12,7 +12,7 @@ import logging
 from collections import deque
 from zlib import crc32
 
-from raftkit_core.errors import ReplayDiffers
+from raftkit_core.errors import LevelMismatch, ReplayDiffers
 from raftkit_core.state_machine.classes import ClassMachine, Code
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import SAME_VALUES
@@ -22,6 +22,17 @@ from raftkit_core.types.divergence import REPLAY, Divergence
 from raftkit_core.types.ids import NodeId
 
 log = logging.getLogger("raftkit.runtime")
+
+ALL_READABLE = 1  # stored format
+"""What a receipt has in place of a class's code hash, if every entry between the snapshot and it could be decoded."""
+
+
+def unreadable_command(machine: str, where: str, error: Exception) -> LevelMismatch:
+    return LevelMismatch(
+        f"{machine}: this code cannot read {where}, so it would lose that write: {error}",
+        hint="give a new field a default, and let a new check accept the stored commands; or start the earlier code,"
+        " stop the writers, run raftkit snapshot create on each node, and then start this code",
+    )
 
 
 def skip_hint(index: int) -> str:
@@ -45,12 +56,13 @@ class ReplayCheck:
         self._node_id = node_id
         self._file = file
         self._machine = machine
-        self._code = machine.code() if isinstance(machine, ClassMachine) else Code()
+        self._code = machine.code() if isinstance(machine, ClassMachine) else Code(ALL_READABLE)
         self._accepted = accepted
         self._last_index = last_index
         receipts, unfinished = file.read()
         self._expected = deque(receipts)
         self._receipted = receipts[-1].log_index if receipts else -1
+        self._read_upto = max((each.log_index for each in receipts if each.code_hash == ALL_READABLE), default=-1)
         self._is_outvoted = False
         self._suspects: range | None = None
         self._matched = -1
@@ -99,6 +111,14 @@ class ReplayCheck:
     def acquit(self) -> None:
         """Undo :meth:`begin`: the entry has ended, or failed for a reason other than its command (a time-out)."""
         self._file.begin(0)
+
+    def unreadable(self, index: int, error: Exception) -> None:
+        """Note that the entry ``index`` cannot be decoded. Raises: LevelMismatch if an earlier run has decoded it, as
+        before a check was added to a command's ``__post_init__``."""
+        if not isinstance(self._machine, ClassMachine):
+            if index <= self._read_upto:
+                raise unreadable_command(self._machine.name, f"entry {index} of the log", error) from error
+            self._code = Code()
 
     def applied(self, index: int, outcome_hash: int, history: OutcomeHistory) -> None:
         """Check the batch that was just applied against the receipts from before the restart, and save a new receipt.

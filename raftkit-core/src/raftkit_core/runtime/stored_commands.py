@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 
+from raftkit_core.errors import BadCommand
 from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.recovery import SCAN_BYTES
+from raftkit_core.runtime.replay_check import unreadable_command
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.state_machine.levels import Levels
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.types.decoding import DECODE_ERRORS
 from raftkit_core.types.entry import NORMAL, Entry, decode_envelope
 from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.kv import KV_MACHINE
+from raftkit_core.types.levels import StoredLevel
 from raftkit_core.types.log_id import index_of
 
 ENTRIES_IN_A_STEP = 1024
@@ -23,12 +30,10 @@ async def check_stored_commands(
     """Check the entries after the snapshot, if the commands of ``machine`` have changed since the node last ran.
     Raises: LevelMismatch, StorageError."""
     stored = (identity.levels or {}).get(machine.name)
-    if not isinstance(machine, ClassMachine) or stored is None or not stored.layout:
+    if stored is None or (check := _check_for(machine, stored)) is None:
         return
-    if (check := machine.check_edit(stored.layout, stored.level)) is None:
-        return
-    log, snapshot = await storage.read_state(), await snapshots.current()
-    start = max(index_of(log.last_purged), -1 if snapshot is None else index_of(snapshot.last_log_id)) + 1
+    log, snapshot, state = await storage.read_state(), await snapshots.current(), await machine.applied_state()
+    start = max(map(index_of, (log.last_purged, state.applied, None if snapshot is None else snapshot.last_log_id))) + 1
     while start < (stop := min(index_of(log.last_log_id) + 1, start + ENTRIES_IN_A_STEP)):
         entries = await read_stored(storage, start, stop, SCAN_BYTES)
         for entry in entries:
@@ -36,6 +41,24 @@ async def check_stored_commands(
                 check(body, f"entry {entry.index} of the log")
         start += len(entries)
         await asyncio.sleep(0)
+
+
+def _check_for(machine: RaftStateMachine, stored: StoredLevel) -> Callable[[bytes, str], None] | None:
+    if isinstance(machine, ClassMachine):
+        return machine.check_edit(stored.layout, stored.level) if stored.layout else None
+    if machine.name == KV_MACHINE:
+        return None
+    # A log may hold commands that were always unreadable, so the same types must start on it.
+    levels = Levels.of(machine)
+    is_same = any(each.description(stored.level) == stored.places for each in (levels, levels.with_annotated_types()))
+    return None if is_same else partial(_check_readable, machine)
+
+
+def _check_readable(machine: RaftStateMachine, body: bytes, where: str) -> None:
+    try:
+        machine.codec.decode_command(body)
+    except (BadCommand, ValueError) as error:
+        raise unreadable_command(machine.name, where, error) from error
 
 
 def _command_in(entry: Entry, machine: str) -> bytes | None:

@@ -25,6 +25,7 @@ class Counter(SimpleStateMachine):
 from __future__ import annotations
 
 import hashlib
+import inspect
 import logging
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
@@ -34,6 +35,7 @@ from raftkit_core.errors import CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.checked_snapshots import UNREADABLE, checked_parts, decode_state
 from raftkit_core.state_machine.interface import ApplyBatch, MsgspecCodec, RaftStateMachine, commands_of
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.shapes import PLAIN_TYPES
 from raftkit_core.state_machine.state_parts import encoded_parts
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import with_checkpoints
@@ -53,6 +55,11 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     (text, bytes, numbers) are encoded piece by piece for a snapshot, while other tasks keep running. The rest of the
     state is encoded all at once, which blocks the event loop, so keep it below some tens of MiB.
 
+    ``apply`` may return a part of the state: its caller gets that as it was right after the command.
+
+    Defining a subclass raises ``TypeError`` if ``apply`` or ``set_state`` is an ``async def``, or if a base names its
+    own ``codec`` and the subclass names none.
+
     Each snapshot is decoded again before the node uses it. If that fails, the node keeps its log, and
     ``raftkit health`` says why. If the state would come back as other types, such as lists for sets, it logs a warning.
     """
@@ -69,6 +76,7 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     """During ``apply``, cluster time, the same on every node. It is not wall time."""
 
     _apply_command: ClassVar[Callable[[Any, Any], Any]]
+    _default_codec: ClassVar[MsgspecCodec]
     __is_restored = False
     __has_warned = False
 
@@ -77,8 +85,15 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
         super().__init_subclass__(**arguments)
         if "name" not in cls.__dict__ and not hasattr(cls, "name"):
             cls.name = f"{cls.__name__}/1"
+        for method in (cls.apply, cls.set_state):
+            if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
+                raise TypeError(
+                    f"{method.__qualname__} is an async def, but a SimpleStateMachine never awaits it: write a plain"
+                    " def, or subclass RaftStateMachine"
+                )
         if "codec" not in cls.__dict__:
-            cls.codec = MsgspecCodec(cls.command_type, cls.result_type)
+            _check_no_codec_is_hidden(cls)
+            cls.codec = cls._default_codec = MsgspecCodec(cls.command_type, cls.result_type)
         plain = cls.__dict__.get("apply")
         if plain is not None:
             cls._apply_command = plain
@@ -145,16 +160,40 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     def _apply_batch(self, batch: ApplyBatch) -> Sequence[Any]:
         results: list[Any] = []
         apply_command = type(self)._apply_command
+        keep_result = getattr(batch, "keep_result", None)
         for self.log_index, self.time_ms, command in commands_of(batch):
             try:
-                results.append(apply_command(self, command))
+                results.append(result := apply_command(self, command))
             except CommandRejected as refusal:
                 results.append(refusal.with_traceback(None))
             except (TypeError, AttributeError, LookupError) as error:
                 if self.__is_restored:
                     error.add_note(f"the state came from a snapshot; if that has changed its types, {_TYPES_ADVICE}")
                 raise
+            else:
+                if type(result) not in PLAIN_TYPES and keep_result is not None:
+                    keep_result(results)
         return results
+
+
+def _check_no_codec_is_hidden(cls: type[SimpleStateMachine]) -> None:
+    """Raises: TypeError if the default codec would replace one that a base has named. Inheriting that one is not
+    safe either, because the subclass may have written a log with the default."""
+    for base in cls.__mro__[1:]:
+        if (codec := vars(base).get("codec")) is vars(base).get("_default_codec"):
+            continue
+        types = [getattr(base, name, Any) for name in ("command_type", "result_type")]
+        if type(codec) is MsgspecCodec and [codec.command_type, codec.result_type] == types:
+            return
+        given = [
+            name if name in vars(cls) else f"{base.__name__}.{name}" if hasattr(base, name) else "typing.Any"
+            for name in ("command_type", "result_type")
+        ]
+        raise TypeError(
+            f"{base.__name__} has a codec of its own, so {cls.__name__} must name one too. For a new cluster, write"
+            f" `codec = {base.__name__}.codec`. If {cls.__name__} has written a log without that line, it is in"
+            f" MessagePack: write `codec = MsgspecCodec({', '.join(given)})`"
+        )
 
 
 def _batch_or_command(plain: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:

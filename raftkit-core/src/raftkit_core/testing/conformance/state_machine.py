@@ -141,6 +141,18 @@ class StateMachineConformance(
                 assert len(results) == count
                 start += count
 
+    async def test_m2_later_commands_do_not_change_a_result(self) -> None:
+        async with self.opened(self.opener()) as machine:
+            if isinstance(machine, SimpleStateMachine):
+                return  # the node copies its results
+            encode, found = machine.codec.encode_result, []
+            for index, command in enumerate(self.commands(100), 1):
+                [result] = await apply(machine, batch_of(index, [command]))
+                if not isinstance(result, Exception):
+                    found.append((command, result, encode(result)))
+            for command, result, encoded in found:
+                assert encode(result) == encoded, f"the result of {command} is a part of the state: return a copy"
+
     async def test_m2_a_batch_without_entries_has_no_results_and_changes_nothing(self) -> None:
         async with self.opened(self.opener()) as machine:
             await apply(machine, batch_of(1, self.commands(10)))
