@@ -35,6 +35,7 @@ def test_a_lost_or_doubled_increment_is_found(steps, is_right):
 
     report = judge([operation(*each) for each in enumerate(steps.split())])
     assert (not report.findings, report.undecided) == (is_right, [])
+    assert bool(report) is is_right
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """The result of checking a history."""
+    """The result of checking a history. It is true only if the history has passed."""
 
     verdict: Verdict = "linearizable"
     findings: list[Finding] = []
@@ -44,6 +44,9 @@ class Report(msgspec.Struct, kw_only=True):
     @property
     def is_pass(self) -> bool:
         return self.verdict == "linearizable"
+
+    def __bool__(self) -> bool:
+        return self.is_pass
 
     @property
     def answered(self) -> int:
