@@ -10,12 +10,11 @@ import tempfile
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from browser import browser
-
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.testing.ports import free_urls
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
+ROOT = Path(__file__).resolve().parents[3]
+DOCS = ROOT / "docs"
 WIDTH, HEIGHT = 1200, 794
 
 
@@ -41,8 +40,9 @@ async def picture(kind, folder):
 
 
 if __name__ == "__main__":
-    sys.path.append(str(DOCS / "examples/boxoffice/src"))
+    sys.path += [str(DOCS / "examples/boxoffice/src"), str(ROOT / "tests/support")]
     from boxoffice.office import Office
+    from browser import browser
 
     with tempfile.TemporaryDirectory() as scratch:
         (DOCS / "ui.webp").write_bytes(asyncio.run(picture(Office, Path(scratch))))

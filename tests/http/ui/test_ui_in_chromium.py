@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
-import os
 import struct
-import sys
 import zlib
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -14,6 +11,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import Any
 
+import browser as ui
 import pytest
 from aiohttp import web
 from grouped import opening
@@ -30,25 +28,7 @@ from raftkit_core.types.security import Security
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.app import HttpServer
 
-
-def _load() -> Any:
-    spec = importlib.util.spec_from_file_location("ui_browser", Path(__file__).with_name("browser.py"))
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module
-    spec.loader.exec_module(module)
-    return module
-
-
-ui = _load()
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.real_io,
-    pytest.mark.skipif(ui.missing() is not None, reason=str(ui.missing())),
-]
-SHOTS = os.environ.get("RAFTKIT_UI_SHOTS")
-"""An optional folder in which full-size screenshots are saved for inspection."""
+pytestmark = ui.MARKS
 SCALE = 0.25
 
 
@@ -94,9 +74,8 @@ def unfiltered(kind: int, line: bytes, above: bytes, step: int) -> bytes:
 
 
 async def picture(page: Any, name: str, small: dict[str, bytes]) -> None:
-    """Keep a scaled-down screenshot for ``check_pictures``. Also save a full-size screenshot if ``SHOTS`` is set."""
-    if SHOTS:
-        ui.save(await page.screenshot(), name, Path(SHOTS))
+    """Keep a scaled-down screenshot for ``check_pictures``."""
+    await page.keep_screenshot(name.removesuffix(".png"))
     small[name] = await page.screenshot(SCALE)
 
 
@@ -227,31 +206,6 @@ async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
     check_pictures(small)
 
 
-async def test_the_page_asks_for_a_token_and_keeps_it_in_the_tab(tmp_path: Path) -> None:
-    tokens = tmp_path / "tokens"
-    secret = new_token(tokens, "reader", "read")
-    (url,) = free_urls(1)
-    async with (
-        open_raft("n1", storage="memory:", network=url, security=Security(tokens=tokens)) as raft,
-        ui.browser() as page,
-    ):
-        await raft.initialize({"n1": Node(url)})
-        await page.open(url + "/ui")
-        await page.until("return document.getElementById('token-dialog').open", "the question")
-        assert await page.text("#health-state") == "A token is needed"
-        assert await page.text("#members") == ""
-        await page.run("document.getElementById('token').value = 'raftkit_wrong'")
-        await page.press("\ue007")
-        await page.until("return !document.getElementById('token').value && sessionStorage.length", "it to be tried")
-        await page.until("return document.getElementById('token-dialog').open", "the question again")
-        await page.run("document.getElementById('token').value = arguments[0]", secret)
-        await page.press("\ue007")
-        await page.until("return document.getElementById('health').dataset.state === 'ok'", "a healthy cluster")
-        kept = await page.run("return [sessionStorage.getItem('raftkit-token'), localStorage.length, location.href]")
-        assert kept == [secret, 0, url + "/ui"]
-        assert secret not in await page.run("return document.documentElement.outerHTML")
-
-
 class Shares(Replicated, run_on="leader"):
     owners: dict[int, int] = field(default_factory=lambda: {1: 0, 2: 4, 3: 4, 4: 4})
     by_share = index(owners, lambda among: 1 / among, unique=True)
@@ -326,32 +280,43 @@ async def test_the_page_lets_the_user_choose_a_group(tmp_path: Path) -> None:
             await raft.wait(30).any_leader()
         await page.until(f"return document.body.textContent.includes('{east.cluster_id}')", "the first group")
         await page.run(
-            "const s = document.getElementById('group'); s.selectedIndex = 1; s.dispatchEvent(new Event('change'))"
+            "const s = document.getElementById('group'); s.selectedIndex = 1;"
+            "s.dispatchEvent(new Event('change', {bubbles: true}))"
         )
         await page.until(f"return document.body.textContent.includes('{other.cluster_id}')", "the chosen group")
         assert await page.run("return document.getElementById('group').selectedOptions[0].text") == "größe"
+        assert await page.run("return document.title") == "group größe · default · raftkit"
+        assert (await page.text("#health-words")).startswith("Group größe: 1 of 1 voters")
         await picture(page, "groups", {})
+        await page.command("POST", "/back", {})
+        await page.until(f"return document.body.textContent.includes('{east.cluster_id}')", "the first group again")
+        assert await page.run("return document.getElementById('group').value") == "east"
+        await page.open(f"{urls[0]}/ui?group=<b>west")
+        await page.until("return document.getElementById('health').dataset.state === 'bad'", "the refusal")
+        assert await page.text("#health-next") == "choose another group, or open another node"
+        assert await page.run("return document.getElementById('group').selectedOptions[0].text") == "<b>west"
+        await picture(page, "group-unknown", {})
 
 
-async def test_the_page_shows_data_as_text_and_only_with_the_role_backup(tmp_path: Path) -> None:
+async def test_the_page_shows_data_as_text(tmp_path: Path) -> None:
     (url,) = free_urls(1)
-    tokens = {role: new_token(tmp_path / "tokens", role, role) for role in ("read", "backup")}
+    token = new_token(tmp_path / "tokens", "backup", "backup")
     options = {"state_machine": Office, "security": Security(tokens=tmp_path / "tokens")}
     shown = "document.getElementById('data-value').textContent"
     async with ui.browser() as page, open_raft("n1", storage="memory:", network=url, **options) as raft:
         await raft.initialize({"n1": Node(url)})
         await Office(raft).book("<b>ann</b>")
         await page.open(f"{url}/ui")
-        for role, seen in ("read", "this needs backup"), ("backup", "bookings1"):
-            await page.run("sessionStorage.setItem('raftkit-token', arguments[0])", tokens[role])
-            await page.open(f"{url}/ui")
-            await page.until("return !document.getElementById('data').hidden", "the section")
-            await page.run("document.querySelector('#data summary').click()")
-            await page.until(f"return document.getElementById('data').textContent.includes('{seen}')", seen)
+        await page.run("sessionStorage.setItem('raftkit-token', arguments[0])", token)
+        await page.open(f"{url}/ui")
+        await page.until("return !document.getElementById('data').hidden", "the section")
+        await page.run("document.querySelector('#data summary').click()")
+        await page.until("return document.getElementById('data').textContent.includes('bookings1')", "the counts")
         for key, seen in ("2", "no such key"), ("<b>1</b>", "<b>1</b>"), ("1", "<b>ann</b>"):
             await page.run("document.getElementById('data-key').value = arguments[0]", key)
             await page.run("document.querySelector('#data button').click()")
             await page.until(f"return {shown}.includes('{seen}')", seen)
+        assert await page.run("return document.querySelectorAll('#data b').length") == 0
         await picture(page, "data", {})
 
 

@@ -10,9 +10,10 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from raftkit_core.admin.client import LINES_SHOWN
-from raftkit_core.admin.health import ClusterStatus, contact_ms, lag_entries, next_step, verdict
+from raftkit_core.admin.health import ClusterStatus, contact_ms, flaws_of_members, lag_entries, next_step, verdict
 from raftkit_core.admin.status import MemberStatus, NodeReport, NodeStatus, PlacesStatus
 from raftkit_core.errors import BadRequest
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.types.ids import is_node_id
 from raftkit_core.util.groups import advice_for
 from raftkit_http.api.envelope import success
@@ -45,7 +46,8 @@ async def get_cluster(call: Call) -> web.Response:
     if call.caller.prefixes:  # events may name the methods of other programs
         redacted = [replace(report, events=[]) for report in redacted]
     places = await rights.visible_locks(call, "", LINES_SHOWN) if call.caller.allows("read") else None
-    return success(call.request, "cluster", cluster_answer(call.raft.id, redacted, places))
+    may_read_state = call.caller.allows("backup") and isinstance(call.raft.machine, ClassMachine)
+    return success(call.request, "cluster", cluster_answer(call.raft.id, redacted, places, may_read_state))
 
 
 @route(
@@ -97,7 +99,9 @@ def _events_after(call: Call) -> dict[str, int]:
     return found
 
 
-def cluster_answer(asked: str, reports: list[NodeReport], places: PlacesStatus | None = None) -> ClusterAnswer:
+def cluster_answer(
+    asked: str, reports: list[NodeReport], places: PlacesStatus | None, may_read_state: bool
+) -> ClusterAnswer:
     """Summarise the members' status reports as ``raftkit status`` does. ``asked`` is the id of this node."""
     own = next(report.status for report in reports if report.id == asked)
     assert own is not None, "a node always reports itself"
@@ -109,6 +113,7 @@ def cluster_answer(asked: str, reports: list[NodeReport], places: PlacesStatus |
     for member in members:
         answers.setdefault(member, None)
     events = {report.id: report.events for report in reports}
+    flaws = flaws_of_members(survey)
     return ClusterAnswer(
         asked=asked,
         cluster=own.cluster,
@@ -121,6 +126,7 @@ def cluster_answer(asked: str, reports: list[NodeReport], places: PlacesStatus |
         joint=survey.is_joint,
         quorum=Quorum(working=working, needed=needed, voters=voters),
         places=places,
+        may_read_state=may_read_state,
         nodes=[
             ClusterNode(
                 id=node_id,
@@ -131,6 +137,7 @@ def cluster_answer(asked: str, reports: list[NodeReport], places: PlacesStatus |
                 last_contact_ms=contact_ms(survey, node_id),
                 status=answers[node_id],
                 events=events.get(node_id, []),
+                flaws=flaws.get(node_id, []),
             )
             for node_id in sorted(answers)
         ],

@@ -18,6 +18,8 @@ from raftkit_http.routes.declare import Routes
 
 STYLE_MARK = "/*STYLE*/"
 SCRIPT_MARK = "/*SCRIPT*/"
+SCRIPTS = ("common.js", "members.js", "panels.js", "charts.js", "events.js", "data.js", "page.js")
+"""They are joined into one script, and so share their names. The last one starts the page."""
 
 route = Routes()
 
@@ -26,7 +28,9 @@ route = Routes()
 def page() -> tuple[bytes, str]:
     """The page, and its Content-Security-Policy."""
     folder = files("raftkit_http") / "ui"
-    style, script = (folder / "page.css").read_text("utf-8"), (folder / "page.js").read_text("utf-8")
+    style = (folder / "page.css").read_text("utf-8")
+    parts = [(folder / name).read_text("utf-8") for name in SCRIPTS]
+    script = "\n".join(['(() => {\n"use strict";', *parts, "})();"])
     text = (folder / "page.html").read_text("utf-8").replace(STYLE_MARK, style).replace(SCRIPT_MARK, script)
     policy = (
         f"default-src 'none'; style-src '{_hash(style)}'; script-src '{_hash(script)}'; connect-src 'self';"
@@ -39,7 +43,17 @@ def _hash(text: str) -> str:
     return f"sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}"
 
 
-@route("GET", "/ui", "open", "The cluster as a page", query=("group",), light=True, any_group=True, media="text/html")
+@route(
+    "GET",
+    "/ui",
+    "open",
+    "The cluster as a page",
+    query=("group",),
+    ignores_other_query=True,
+    light=True,
+    any_group=True,
+    media="text/html",
+)
 async def get_ui(call: Call) -> web.Response:
     body, policy = page()
     return web.Response(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import os
 import shutil
 import tempfile
 from collections.abc import AsyncIterator
@@ -12,7 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
 
+SHOTS = os.environ.get("RAFTKIT_UI_SHOTS")
 FLAGS = (
     "--headless",
     "--no-sandbox",
@@ -34,6 +37,10 @@ def missing() -> str | None:
     if not absent:
         return None
     return f"{' and '.join(absent)} not found: apt-get install chromium chromium-driver"
+
+
+MARKS = [pytest.mark.slow, pytest.mark.real_io, pytest.mark.skipif(missing() is not None, reason=str(missing()))]
+"""The markers of a test with a browser."""
 
 
 class Browser:
@@ -58,6 +65,12 @@ class Browser:
 
     async def text(self, selector: str) -> str:
         found: str = await self.run("return document.querySelector(arguments[0]).innerText", selector)
+        return found
+
+    async def texts(self, selector: str) -> list[str]:
+        """The text of each visible element that matches."""
+        script = "return [...document.querySelectorAll(arguments[0])].filter(each => each.checkVisibility())"
+        found: list[str] = await self.run(f"{script}.map(each => each.innerText)", selector)
         return found
 
     async def until(self, script: str, what: str, seconds: float = 15) -> Any:
@@ -87,12 +100,21 @@ class Browser:
         actions = [{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]
         await self.command("POST", "/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})
 
+    async def click(self, selector: str) -> None:
+        found = await self.command("POST", "/element", {"using": "css selector", "value": selector})
+        await self.command("POST", f"/element/{next(iter(found.values()))}/click", {})
+
     async def screenshot(self, scale: float = 1.0) -> bytes:
         """The whole page, as PNG."""
         width, height = await self.run("return [window.innerWidth, document.documentElement.scrollHeight]")
         clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": scale}
         shot = await self.cdp("Page.captureScreenshot", format="png", captureBeyondViewport=True, clip=clip)
         return base64.b64decode(shot["data"])
+
+    async def keep_screenshot(self, name: str) -> None:
+        """Save the whole page for inspection, if ``RAFTKIT_UI_SHOTS`` names a folder."""
+        if SHOTS:
+            _save(await self.screenshot(), Path(SHOTS, f"{name}.png"))
 
     async def console(self) -> list[str]:
         """Warnings and errors the page caused, refused content included."""
@@ -101,7 +123,7 @@ class Browser:
 
 
 @asynccontextmanager
-async def browser() -> AsyncIterator[Browser]:
+async def browser(kind: type[Browser] = Browser) -> AsyncIterator[Browser]:
     """Start a browser with a fresh profile, and remove both at the end."""
     with tempfile.TemporaryDirectory(prefix="raftkit-ui-", ignore_cleanup_errors=True) as profile:
         driver = await asyncio.create_subprocess_exec(
@@ -125,7 +147,7 @@ async def browser() -> AsyncIterator[Browser]:
                 async with http.post(base, json={"capabilities": {"alwaysMatch": wanted}}) as response:
                     made = (await response.json())["value"]
                 assert "sessionId" in made, made
-                page = Browser(http, f"{base}/{made['sessionId']}")
+                page = kind(http, f"{base}/{made['sessionId']}")
                 try:
                     yield page
                 finally:
@@ -153,8 +175,6 @@ async def _settled(driver: asyncio.subprocess.Process) -> None:
     await driver.stdout.read()
 
 
-def save(shot: bytes, name: str, folder: Path) -> Path:
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / name
+def _save(shot: bytes, path: Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(shot)
-    return path
