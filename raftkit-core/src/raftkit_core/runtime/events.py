@@ -76,7 +76,13 @@ class EventLog(Instrument):
         words = _ROLE_WORDS[state]
         if before is ServerState.LEADER and state is not ServerState.SHUTDOWN:
             words = "leads no more"
+        elif state is ServerState.LEARNER and self._is_removed():
+            words = "is not a member"
         self.add("election" if state is ServerState.CANDIDATE else "role", words)
+
+    def _is_removed(self) -> bool:
+        members = () if self.engine is None else self.engine.effective.nodes
+        return bool(members) and self._node_id not in members
 
     def on_leader_change(self, leader: NodeId | None, term: int) -> None:
         if leader == self._leader:
