@@ -198,6 +198,9 @@ async def test_only_documented_query_parameters_are_accepted(key: Key, api_node:
         status, _, content = await call(node, key, *together)
         assert status in (200, 409), content
         async with node.http.request(key[0], node.url + url_of(key) + "&nonsense=1") as response:
+            if key[1] == "/ui":  # links to a page often gain parameters
+                assert (response.status, response.content_type) == (200, "text/html")
+                return
             answer = await response.json()
             assert response.status == 400
             assert "nonsense" in answer["error"]["message"]

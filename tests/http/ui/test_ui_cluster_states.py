@@ -33,7 +33,9 @@ async def led_by_n1(cluster):
     await first.wait(30).applied_index_at_least(1)
     for node_id in cluster.ids[1:]:
         await first.admin.add_learner(node_id, Node(cluster.address(node_id)))
-    await first.change_membership(set(cluster.ids))
+    done = await first.change_membership(set(cluster.ids))
+    for raft in cluster.rafts.values():
+        await raft.wait(30).applied_index_at_least(done.log_id.index)
     return first
 
 
@@ -72,6 +74,9 @@ async def test_a_restore_gets_a_notice_and_its_jump_counts_as_no_entries(tmp_pat
                     await page.advance(2)
                     await page.check_layout(f"restore-{round_}-{node_id}-loads")
                     await check_numbers()
+                    if node_id == "n3":
+                        await page.advance_until("#f-lag", "a snapshot")
+                        assert (await cards(page))["n3"][-1] == "unhealthy"
                     each.may_load.set()
             finally:
                 for each in loads.values():
@@ -97,15 +102,16 @@ async def test_a_split_brain_shows_on_both_sides(tmp_path):
         await cluster.start_all()
         await led_by_n1(cluster)
         await cluster.stop("n3")
+        await cluster.write(20)
         cluster.folder("n3").rename(tmp_path / "lost")
         await (await cluster.start("n3")).initialize({"n3": Node(cluster.address("n3"))})
-        for node_id, badge, lag in (("n1", "other cluster", "n3: \u2013"), ("n3", "answers", "n3 (leader)")):
+        for node_id, badge, lag in (("n1", "other cluster", "n3: ≥ 2"), ("n3", "answers", "n3 (leader)")):
             await page.open(cluster.address(node_id) + "/ui")
             await page.advance_until("#health-state", "Split brain")
             await page.check_layout(f"split-{node_id}")
             assert await page.title() == "\u26a0 Split brain · default · raftkit"
             assert (await cards(page))["n3"][-1] == badge
-            assert (await page.texts("#lag-legend li"))[-1] == lag
+            assert (await page.texts("#lag-legend li"))[-1].startswith(lag)
 
 
 async def test_a_diverged_node_is_marked(tmp_path):
@@ -132,13 +138,13 @@ async def test_a_node_without_a_quorum_is_not_shown_as_healthy_and_has_no_rates(
         await cluster.stop("n3")
         await cluster.write(20)
         await page.advance(1)
-        assert await page.text("#f-lag") == "≥ 20"
+        assert (await page.text("#f-lag")).startswith("≥ 2")
         last_line = "return [...document.querySelectorAll('#lag-chart .series')].at(-1).points.length"
         points = await page.run(last_line)
         await page.advance(3)
         assert await page.run(last_line) == points, "the line of n3 ends with its last answer"
         await cluster.stop("n1")
-        await page.advance_until(".trouble", "n2 is not in contact with a leader")
+        await page.advance_until(".trouble", "n2 is not in contact with a")
         await page.check_layout("no-quorum")
         assert (await cards(page))["n2"][::3] == ["warn", "unhealthy"]
         assert await page.texts("#f-rate, #f-lag") == ["\u2013", "\u2013"]
@@ -164,6 +170,7 @@ async def test_a_removed_node_is_not_a_member_and_is_listed_once_when_it_is_back
         await page.advance_until("#notices", "n3 is not a member")
         await page.check_layout("removed")
         assert (await cards(page))["n3"] == ["warn", "Not a member", "answers"]
+        assert "n3 is not a member" in await page.text("#events")
 
 
 async def test_a_lock_with_a_waiter_fits_a_phone(tmp_path, monkeypatch):

@@ -1,7 +1,7 @@
 """What ``/ui`` says about a token, and what it shows to each role."""
 
 import os
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from datetime import UTC, datetime
 
 import browser
@@ -9,6 +9,7 @@ import pytest
 from driven_page import driven_page
 from in_folders import InFolders
 from office import Office
+from waiting import eventually
 
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.testing.ports import free_urls
@@ -35,7 +36,7 @@ def tokens(tmp_path):
 
 
 @asynccontextmanager
-async def opened(folder):
+async def opened(folder, *, has_lock=True):
     """The page of a node that needs a token, and has a booking and a lock."""
     options = {"state_machine": Office, "security": Security(tokens=folder / "tokens")}
     cluster = InFolders(folder, 1, urls=free_urls(1), settings={"cluster": "secret-cluster"}, **options)
@@ -43,7 +44,7 @@ async def opened(folder):
         await cluster.start_all()
         raft = await cluster.initialize()
         await Office(raft).book("secret-guest")
-        async with raft.lock("secret-lock"):
+        async with raft.lock("secret-lock") if has_lock else nullcontext():
             await page.open(f"{cluster.address('n1')}/ui")
             yield page, raft
 
@@ -53,11 +54,15 @@ async def revealed(page):
     return tuple(text for text in PRIVATE if text in markup)
 
 
-async def show_everything(page, token):
+async def show_data(page, token):
     await page.enter_token(token)
     await page.click("#data summary")
     await page.advance_until("#data-sizes", "bookings")
     await page.click("#data button")
+
+
+async def show_everything(page, token):
+    await show_data(page, token)
     assert await revealed(page) == PRIVATE
 
 
@@ -125,6 +130,10 @@ async def test_all_that_a_token_revealed_vanishes_with_it(tmp_path, tokens, capl
 
 
 async def test_locks_and_data_are_offered_only_to_the_roles_that_may_see_them(tmp_path, tokens):
+    async def has_lost_data():
+        await page.advance(1)
+        return not await page.texts("#data")
+
     wanted = {"monitor": [], "read": ["Locks"], "write": ["Locks"], "backup": ["Data"], "admin": ["Locks", "Data"]}
     async with opened(tmp_path) as (page, _):
         for role, panels in wanted.items():
@@ -134,9 +143,7 @@ async def test_locks_and_data_are_offered_only_to_the_roles_that_may_see_them(tm
         await show_everything(page, tokens["admin"])
         file = tmp_path / "tokens"
         file.write_text(file.read_text().replace("admin admin ", "admin monitor "))
-
-        while await page.texts("#data"):
-            await page.advance(1)
+        await eventually(has_lost_data)
         assert await revealed(page) == ("secret-cluster", "won the election")
 
 
@@ -146,8 +153,8 @@ async def test_the_counts_of_data_follow_writes_and_cause_no_audit_lines_otherwi
         await page.advance(25)
         return (await page.take_requests()).count("v1/state")
 
-    async with opened(tmp_path) as (page, raft):
-        await show_everything(page, tokens["admin"])
+    async with opened(tmp_path, has_lock=False) as (page, raft):
+        await show_data(page, tokens["backup"])
         assert "bookings\t1" in await page.texts("#data-sizes tr")
         await Office(raft).book("bob")
         assert await recounts() == 1

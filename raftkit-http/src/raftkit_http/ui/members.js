@@ -60,6 +60,7 @@ function conditionOf(node, cluster) {
   }
   const joining = status.joining ? `Joining: ${status.joining}` : "";
   if (!node.node) return ["warn", "answers", joining];
+  if (node.id === cluster.leader && !hasWorkingLeader(cluster)) return ["warn", "unhealthy", `${node.id} is not in contact with a quorum.`];
   if (node.flaws?.length) return ["warn", "unhealthy", `${node.id} ${node.flaws.join(", and ")}. ${joining}`];
   return ["ok", "answers", joining];
 }
