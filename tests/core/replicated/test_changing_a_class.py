@@ -207,9 +207,13 @@ async def test_edited_source_with_another_default_is_refused_without_the_values(
             await cluster.start("n1", machine=imported(f"{field}  # edited"))
 
 
-async def test_nodes_with_different_initial_values_are_degraded_until_a_command_assigns_one(imported, caplog):
-    async with memory_cluster(0) as cluster:
-        app = await found(cluster, lambda: imported(attribute=f"salt: {SECRET}"))
+async def test_a_later_node_with_another_initial_value_degrades_until_a_command_assigns_one(imported, caplog):
+    first = imported(attribute=f"salt: {SECRET}")
+    async with memory_cluster(3, machine=first) as cluster:
+        app = first(leader := await cluster.leader())
+        await app.add()
+        await cluster.start("n4", machine=imported(attribute=f"salt: {SECRET}"))
+        await leader.add_learner("n4", cluster.members("n4")["n4"])
         state, sentence = await health(cluster)
         assert state == "degraded"
         for text in (sentence, caplog.text):

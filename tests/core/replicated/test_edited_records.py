@@ -56,7 +56,7 @@ async def test_a_release_is_refused_if_two_stored_keys_become_equal(tmp_path, at
         await old(raft).add(attribute, ["Ann"])
         found = await forecast(raft, new, tmp_path)
     assert (found.verdict, found.starts_after_full_stop) == ("refused", False)
-    assert "of 302 items, 301 would be left" in found.reason
+    assert "would become one" in found.reason
 
 
 def shop(library, free_from):

@@ -18,6 +18,7 @@ from raftkit_core.errors import BadCommand, LevelMismatch
 from raftkit_core.replicated.description import call_from_json
 from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.testing import advance, check_upgrade, rehearse
+from raftkit_core.testing.conformance.machine_case import chunks_of, meta_at, stream
 
 
 @pytest.fixture(autouse=True)
@@ -255,7 +256,9 @@ async def test_a_record_inside_a_model_may_be_renamed_or_gain_a_field(name, adde
     old, new = release("Size", []), release(name, added)
     leader = Leader(old, followers=[follower := machine_of(new)])
     leader.app.add().result()
-    machines = leader.machine, follower, restored(leader.machine, new), restored(follower, old)
+    machines = leader.machine, follower, machine_of(new), machine_of(old)
+    for source, target in zip(machines[:2], machines[2:], strict=True):
+        await target.restore(meta_at(1), stream(await chunks_of(source)))  # its keys are checked in a thread
     assert len({each.digest() for each in machines}) == 1
     for kind, machine in zip((old, new, new, old), machines, strict=True):
         assert Leader(kind, machine).app.add().result() == (True, 2, 3)

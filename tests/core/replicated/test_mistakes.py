@@ -154,15 +154,6 @@ def test_a_wrong_delay_is_refused_with_its_type_and_the_remedy():
         app.add(Decimal(1)).result()
 
 
-def test_result_warns_when_it_repeats_a_command_but_not_a_query():
-    app = rehearse(App)
-    add, count = app.add(), app.count()
-    assert (add.result(), count.result()) == (1, 1)
-    with pytest.warns(RuntimeWarning, match="add.. has succeeded, and result.. sends it again"):
-        assert add.result() == 2
-    assert count.result() == 2
-
-
 @pytest.mark.slow
 async def test_a_timeout_of_result_keeps_a_command_and_cancels_a_take():
     sent, may_answer, is_withdrawn = [], asyncio.Event(), asyncio.Event()

@@ -71,12 +71,11 @@ async def test_a_cancelled_await_is_not_repeated_either(journal, canceller):
         transfer.result(timeout=5)
 
 
-def test_after_a_success_it_runs_again_with_the_warning_of_a_command(journal):
+def test_after_a_success_it_keeps_its_result(journal):
     journal.note("approved").result()
     (transfer := journal.transfer()).result(timeout=10)
-    with pytest.warns(RuntimeWarning, match="has succeeded"):
-        transfer.result()
-    assert journal.notes().result().count("debit") == 2
+    transfer.result()
+    assert journal.notes().result().count("debit") == 1
 
 
 def test_a_result_that_arrives_with_the_cancellation_is_kept(monkeypatch):

@@ -1,9 +1,10 @@
-"""The guide's forms send a command from Starlette's background tasks and from APScheduler. A bare method logs."""
+"""FastAPI, Starlette and APScheduler await a method of an async connection. On a blocking one, a bare method logs."""
 
 import asyncio
 import sys
 from contextlib import AsyncExitStack
 from datetime import datetime
+from functools import partial
 from types import ModuleType
 
 import pytest
@@ -11,6 +12,10 @@ from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 from fastapi import BackgroundTasks, FastAPI
 from httpx2 import ASGITransport, AsyncClient
+from starlette.applications import Starlette
+from starlette.background import BackgroundTask
+from starlette.responses import Response
+from starlette.routing import Route
 from waiting import eventually
 
 from raftkit_core import Node, open_raft
@@ -30,36 +35,51 @@ def guide(monkeypatch):
     return module
 
 
-async def by_fastapi(guide, inventory, is_blocking, is_bare, stack):
-    app = FastAPI()
+def task_of(inventory, form):
+    if form == "blocking":
+        return lambda: inventory.add("bolt", 1).result()
+    return partial(inventory.add, "bolt", 1)
 
-    @app.post("/")
-    def restock(tasks: BackgroundTasks):
-        if is_bare:
-            tasks.add_task(inventory.add, "bolt", 1)
-        else:
-            guide.after_the_response(tasks, inventory, is_blocking=is_blocking)
 
+async def post(app):
     async with AsyncClient(transport=ASGITransport(app), base_url="http://app") as browser:
         assert (await browser.post("/")).status_code == 200
 
 
-async def by_apscheduler(guide, inventory, is_blocking, is_bare, stack):
-    scheduler = BackgroundScheduler() if is_blocking else AsyncIOScheduler()
-    if is_bare:
-        scheduler.add_job(inventory.add, "interval", ["bolt", 1], hours=1)
+async def by_fastapi(guide, inventory, form, stack):
+    app = FastAPI()
+
+    @app.post("/")
+    def restock(tasks: BackgroundTasks):
+        if form == "async":
+            guide.after_the_response(tasks, inventory)
+        else:
+            tasks.add_task(task_of(inventory, form))
+
+    await post(app)
+
+
+async def by_starlette(guide, inventory, form, stack):
+    task = BackgroundTask(inventory.add, "bolt", 1) if form == "async" else BackgroundTask(task_of(inventory, form))
+    await post(Starlette(routes=[Route("/", lambda request: Response(background=task), methods=["POST"])]))
+
+
+async def by_apscheduler(guide, inventory, form, stack):
+    scheduler = BackgroundScheduler() if "blocking" in form else AsyncIOScheduler()
+    if form == "async":
+        guide.every_hour(scheduler, inventory)
     else:
-        guide.every_hour(scheduler, inventory, is_blocking=is_blocking)
+        scheduler.add_job(task_of(inventory, form), "interval", hours=1)
     scheduler.get_jobs()[0].modify(next_run_time=datetime.now(), misfire_grace_time=None)
     scheduler.start()
     stack.push_async_callback(asyncio.sleep, 0)
     stack.push_async_callback(asyncio.to_thread, scheduler.shutdown)
 
 
-@pytest.mark.parametrize("is_bare", [False, True])
-@pytest.mark.parametrize("is_blocking", [False, True])
-@pytest.mark.parametrize("start", [by_fastapi, by_apscheduler])
-async def test_a_command_is_sent_or_logged(guide, start, is_blocking, is_bare, caplog):
+@pytest.mark.parametrize("form", ["async", "async in a partial", "blocking", "blocking and bare"])
+@pytest.mark.parametrize("start", [by_fastapi, by_starlette, by_apscheduler])
+async def test_a_command_is_sent_or_logged(guide, start, form, caplog):
+    is_blocking = "blocking" in form
     (url,) = free_urls(1)
     options = {"storage": "memory:", "state_machine": guide.Inventory, "initial_cluster": {"n1": Node(url)}}
     async with open_raft("n1", network=url, **options) as raft, AsyncExitStack() as stack:
@@ -68,10 +88,10 @@ async def test_a_command_is_sent_or_logged(guide, start, is_blocking, is_bare, c
         )
         if is_blocking:
             stack.push_async_callback(asyncio.to_thread, client.close)
-        await start(guide, guide.Inventory(client), is_blocking, is_bare, stack)
-        if is_bare:
+        await start(guide, guide.Inventory(client), form, stack)
+        if "bare" in form:
             await eventually(lambda: "Inventory.add()" in caplog.text, 30)
-            assert (".result()" if is_blocking else "an async def") in caplog.text
+            assert ".result()" in caplog.text
         else:
             assert await guide.Inventory(raft).count("bolt").until(timeout=30) == 1
             assert "nothing was sent" not in caplog.text

@@ -5,21 +5,16 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
-from msgspec.inspect import DictType, FrozenSetType, SetType
 
 from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.offline.seed import inspect, pieces
 from raftkit_core.replicated.editing.derived_fields import stale_fields
-from raftkit_core.replicated.editing.layouts import Conversion, Layout, layout_of
+from raftkit_core.replicated.editing.layouts import Layout, layout_of
 from raftkit_core.replicated.editing.stored_types import readable
-from raftkit_core.replicated.encoding import json_form
-from raftkit_core.replicated.encoding.datatypes import types_in
 from raftkit_core.replicated.encoding.readers import Reader, has_code
-from raftkit_core.replicated.encoding.records import records_in
-from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import read_frames
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
 from raftkit_core.replicated.indexing.upkeep import Indexes
@@ -39,7 +34,6 @@ from raftkit_core.util.checkpoint import with_checkpoints
 
 _TYPES_FIRST = "if this release changes no method, deploy it; otherwise first deploy one that only adds the types"
 _FULL_STOP = "The data fits this code, so you can also run raftkit cluster prepare-edit and restart all nodes together"
-_SAME_KEYS = "keep __eq__ and __hash__ of stored records, or first let a command merge the keys that become equal"
 _CONSTANT = "write a constant, such as None, and let a command set the value"
 
 
@@ -171,7 +165,6 @@ class _Check:
                 raise LevelMismatch(message, hint="first deploy a release that knows both")
             machine.check_edit(self._header.layout, self._level)
             adopt_levels(machine, self._system)
-            await self._require_distinct_keys(path)
             await machine.restore(meta, reader.machine_chunks())
             if machine.has_other_hash:
                 hint = "keep the way in which records are built; if the running release fails too, see raftkit status"
@@ -184,31 +177,6 @@ class _Check:
         if isinstance(machine, LeaderMachine) and self._is_on_leader:
             counts = Counter(_unfit_timers(machine))
             self.found.timers = [f"{count} for {method}(): {why}" for (method, why), count in counts.most_common(20)]
-
-    async def _require_distinct_keys(self, path: Path) -> None:
-        """Read each attribute that has records as keys in one piece. A restore merges keys that have become equal,
-        and compares no hash after an edit of the layout."""
-        attributes = self._machine.schema.attributes
-        names = {name for name, each in attributes.items() if _has_record_keys(each.shape.info)}
-        names.difference_update(self._header.misfits, self._header.unassigned)
-        if not names:
-            return
-        rules = Rules.ON_LEADER if self._is_on_leader else Rules.EXACT
-        conversion = Conversion(self._machine.schema, self._header.layout, rules, self._machine.snapshot_types)
-        stored: dict[str, Any] = {}
-
-        def take(name: str, encoded: msgspec.Raw) -> None:
-            if name in names and (converted := conversion.attribute(name, encoded)) is not None:
-                part = json_form.decoded(converted)
-                stored[name] = json_form.joined(stored[name], part) if name in stored else part
-
-        await read_frames((await read_snapshot(with_checkpoints(pieces(path)))).machine_chunks(), take)
-        for name, value in stored.items():
-            reader = Reader(attributes[name].shape.info, is_thorough=True)
-            try:
-                with_stack_headroom(reader.read, json_form.encoded(value))
-            except ENCODING_ERRORS as error:
-                raise LevelMismatch(f"this code restores another state of {name}: {error}", hint=_SAME_KEYS) from error
 
     def _note_indexes(self) -> None:
         state = self._machine._state
@@ -243,12 +211,6 @@ class _Check:
         in_use = self._machine.declared_values()
         if (names := [name for name in self.found.computed if name in in_use]) and self.found.starts_after_full_stop:
             self._conclude("refused", f"{', '.join(names)} would depend on where and when a node starts", _CONSTANT)
-
-
-def _has_record_keys(info: Any) -> bool:
-    keys = [each.key_type for each in types_in(info) if isinstance(each, DictType)]
-    keys += [each.item_type for each in types_in(info) if isinstance(each, SetType | FrozenSetType)]
-    return any(map(records_in, keys))
 
 
 def _unfit_timers(machine: LeaderMachine) -> Iterator[tuple[str, str]]:

@@ -11,9 +11,8 @@ import msgspec
 from raftkit_core.replicated.attributes import Scope
 from raftkit_core.replicated.context import annotated_names, since_system_level
 from raftkit_core.replicated.methods import MarkedMethod
+from raftkit_core.replicated.tracking.timers import MAX_LISTED_FAILURES
 from raftkit_core.system.machine import EFFECTS_LEVEL
-
-LISTED_MAX = 1000
 
 
 class FailedTimer(msgspec.Struct, frozen=True):
@@ -27,8 +26,8 @@ class FailedTimer(msgspec.Struct, frozen=True):
 
 
 def failed_timers(self: Any) -> list[FailedTimer]:
-    """List the timers whose commands have hit a bug, or could not be run."""
-    failed = islice(vars(self)["_raftkit"].machine.timers.failed.values(), LISTED_MAX)
+    """List the first 1,000 timers whose commands have hit a bug, or could not be run."""
+    failed = islice(vars(self)["_raftkit"].machine.timers.failed.values(), MAX_LISTED_FAILURES)
     return [
         FailedTimer(each.number, each.method, each.failure, 0 if each.is_parked else each.due_ms) for each in failed
     ]
@@ -42,7 +41,7 @@ def drop_timer(self: Any, id: int) -> bool:
 def retry_timers(self: Any, method: str | None = None) -> int:
     """Run the failed timers again, or only those of one method. Returns how many are now due.
 
-    They run in the order in which they were scheduled. If their arguments exceed 4 MiB, call this again.
+    They run in the order in which they were scheduled. Beyond 10,000 timers or 4 MiB, call this again.
     """
     return int(vars(self)["_raftkit"].machine.retry_timers(method))
 

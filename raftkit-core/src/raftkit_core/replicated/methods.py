@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -38,7 +40,8 @@ def command(method: Any = None, *, frees_space: bool = False) -> Any:
     commands are refused with ``NoSpace``.
 
     A command or query that it calls runs at once, as a part of it. Take that result with ``.result()``: ``if``, ``==``
-    and formatting work without it, but ``is None`` does not.
+    and formatting work without it, but ``is None`` does not. So on the leader, a method fails with ``TypeError`` if a
+    query that is not declared ``-> None`` has given it None, and it has not read that.
 
     A command uses the ``decimal`` settings from when the node was opened, and its changes to them or to context
     variables end with the call. ``keys()``, ``values()`` and ``items()`` of a dict with over 256 keys are not of the
@@ -59,31 +62,48 @@ def query(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P],
     return marked
 
 
-class MarkedMethod:
-    """Descriptor for a ``@command`` or ``@query`` method. Calling the method on an instance returns a ``Call``
-    object."""
+class CallMaker:
+    """Descriptor for a method that returns a ``Call``. On an async connection, the bound method counts as a coroutine
+    function, because frameworks drop the result of any other."""
+
+    def __init__(self, function: Any) -> None:
+        self.function = function
+        self._begin = wraps(function)(self._beginning(function))
+        self._begin_async = wraps(function)(self._beginning(function))
+        if sys.version_info >= (3, 12):
+            inspect.markcoroutinefunction(self._begin_async)
+        else:
+            vars(self._begin_async)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+
+    def _beginning(self, function: Any) -> Callable[..., Any]:
+        """Return a new function that makes a call of ``function`` for an instance."""
+
+        def begin(instance: Any, *args: Any, **kwargs: Any) -> Any:
+            return vars(instance)["_raftkit"].call(function, args, kwargs)
+
+        return begin
+
+    def __get__(self, instance: Any, owner: object = None) -> Any:
+        if instance is None:
+            return self
+        return MethodType(self._begin_async if instance._raftkit.is_async else self._begin, instance)
+
+
+class MarkedMethod(CallMaker):
+    """A ``@command`` or ``@query``."""
 
     is_in_layout = True
     """False for a command that raftkit has added since layouts are stored. It must not make classes look edited."""
 
     def __init__(self, function: Any, *, is_query: bool, frees_space: bool = False, is_supplied: bool = False) -> None:
         """``is_supplied`` marks the methods of failed timers, which raftkit adds to a class."""
-        self.function = function
+        super().__init__(function)
         self.is_query = is_query
         self.frees_space = frees_space
         self.is_supplied = is_supplied
         self.__doc__ = function.__doc__
         self.__name__ = function.__name__
         self.__wrapped__ = function  # so that help() shows its signature
-
-        @wraps(function)
-        def begin(instance: Any, *args: Any, **kwargs: Any) -> Any:
-            return vars(instance)["_raftkit"].call(function, args, kwargs)
-
-        self._begin = begin
-
-    def __get__(self, instance: object, owner: object = None) -> Any:
-        return self if instance is None else MethodType(self._begin, instance)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         owner, _, name = self.function.__qualname__.rpartition(".")

@@ -7,6 +7,7 @@ import logging
 from types import CodeType
 from weakref import WeakKeyDictionary
 
+from raftkit_core.replicated.methods import CallMaker
 from raftkit_core.replicated.schema import Schema
 
 log = logging.getLogger("raftkit")
@@ -46,6 +47,8 @@ def _behaviour(schema: Schema) -> list[object]:
 def _comparable(value: object) -> object:
     if isinstance(value, property):
         value = value.fget
+    elif isinstance(value, CallMaker):
+        value = value.function
     if inspect.isfunction(value) or isinstance(value, staticmethod | classmethod):
         function = inspect.unwrap(value)  # type: ignore[arg-type]
         value = getattr(function, "__code__", None), getattr(function, "__defaults__", None)

@@ -6,7 +6,8 @@ import pytest
 from tills import everywhere, followers, lead, running
 
 from raftkit_core import Replicated, command, query
-from raftkit_core.replicated.leader import machine, working_copy
+from raftkit_core.errors import CommandRejected
+from raftkit_core.replicated.leader import machine
 from raftkit_core.replicated.tracking import timers
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
@@ -113,18 +114,46 @@ async def test_own_refusals_and_repeating_timers_are_not_parked():
         assert (Release.runs, await Seats(leader).failed_timers()) == (4, [])
 
 
-async def test_kept_timers_and_retries_are_bounded(monkeypatch, caplog):
-    monkeypatch.setattr(working_copy, "MAX_FAILED_TIMERS", 5)
-    monkeypatch.setattr(machine, "MAX_EFFECT_BYTES", 7000)
+async def test_all_failed_timers_are_kept_and_retried_in_portions(monkeypatch):
+    monkeypatch.setattr(machine, "MAX_RETRIED_TIMERS", 4)
     async with running(machine=Seats) as (_, leader):
         seats = Seats(leader)
-        await seats.hold(list(range(20)), note="x" * 1000)
+        await seats.hold(list(range(10)), note="x" * 1000)
         await asyncio.sleep(2)
-        assert "is lost because MAX_FAILED_TIMERS is 5" in caplog.text
         Release.has_bug = False
-        assert [await seats.retry_timers() for _ in range(3)] == [3, 2, 0]
+        assert await seats.retry_timers() == 4
+        monkeypatch.setattr(machine, "MAX_EFFECT_BYTES", 7000)
+        assert [await seats.retry_timers() for _ in range(3)] == [3, 3, 0]
         await asyncio.sleep(1)
-        assert await seats.gone() == [0, 1, 2, 3, 4]
+        assert await seats.gone() == list(range(10))
+
+
+@pytest.mark.slow
+async def test_more_than_ten_thousand_failed_timers_are_kept():
+    async with running(1, machine=Seats) as (_, leader):
+        seats = Seats(leader, timeout=60)
+        for first in range(0, 10_500, 500):
+            await seats.hold(list(range(first, first + 500)))
+        await asyncio.sleep(60)
+        assert (await leader.status()).failed_timers == 10_500
+
+
+async def test_the_limit_of_timers_names_the_failed_ones(monkeypatch):
+    monkeypatch.setattr(timers, "MAX_TIMERS", 3)
+    async with running(1, machine=Seats) as (_, leader):
+        seats = Seats(leader)
+        await seats.hold([1, 2, 3])
+        with pytest.raises(CommandRejected, match="MAX_TIMERS is 3") as refused:
+            await seats.hold([4])
+        assert "retry_timers" not in refused.value.hint
+        await asyncio.sleep(2)
+        with pytest.raises(CommandRejected, match="3 of them have failed") as refused:
+            await seats.hold([4])
+        assert "retry_timers()" in refused.value.hint
+        Release.has_bug = False
+        assert await seats.retry_timers() == 3
+        await asyncio.sleep(1)
+        await seats.hold([4])
 
 
 class Chain(Replicated, run_on="leader"):

@@ -1,0 +1,282 @@
+"""Mistakes in a class that would give wrong results: a None that is never read, an initial value that each process
+computes, and an ``__eq__`` that makes stored keys equal."""
+
+import asyncio
+import sys
+from dataclasses import dataclass
+from importlib.util import module_from_spec, spec_from_file_location
+from typing import Any, NamedTuple
+
+import pydantic
+import pytest
+from live_folders import copy_folder
+
+from core.replicated.deploying import snapshot, starts
+from raftkit_core import Part, Replicated, command, open_raft, query
+from raftkit_core.errors import LevelMismatch, RaftError
+from raftkit_core.replicated.machine import machine_type
+from raftkit_core.testing.cluster import memory_cluster
+
+# --- a None that nobody reads -----------------------------------------------------------------------------------------
+
+
+class Users(Part):
+    ids: dict[str, int] = {"ann": 1}  # noqa: RUF012
+
+    @query
+    def find(self, user: str) -> int | None:
+        return self.ids.get(user)
+
+    @query
+    def anything(self, user: str) -> Any:
+        return self.ids.get(user)
+
+    @query
+    def require(self, user: str) -> None:
+        self.ids[user]
+
+    @command
+    def remove(self, user: str) -> int | None:
+        return self.ids.pop(user, None)
+
+
+class Site(Replicated):
+    users: Users
+    visitors: list[str]
+
+    @command
+    def enter(self, user: str, look_up: str = "find") -> bool:
+        if getattr(self.users, look_up)(user) is None:
+            return False
+        self.users.find("nobody").result()
+        self.visitors.append(user)
+        return True
+
+    @query
+    def is_known(self, user: str) -> bool:
+        return self.users.find(user) is not None
+
+    @command
+    def use_rightly(self) -> list[str]:
+        found = [self.users.find(user) for user in ("eve", "joe", "sue")]
+        self.users.require("ann")
+        self.users.remove("eve")
+        return self.visitors if not found[0] and found[1] == None and found[2].result() is None else ["?"]  # noqa: E711
+
+
+@pytest.mark.virtual_time
+async def test_a_method_fails_if_it_never_reads_the_none_of_a_query():
+    async with memory_cluster(1, machine=Site) as cluster:
+        site = Site(await cluster.leader())
+        for call in site.enter("eve"), site.enter("eve", "anything"), site.is_known("eve"):
+            with pytest.raises(TypeError, match=r"users\.\w+\(\) has returned None.*add \.result\(\)"):
+                await call
+        assert await site.enter("ann")
+        assert await site.use_rightly() == ["ann"]
+
+
+@pytest.mark.virtual_time
+async def test_a_command_that_every_node_runs_keeps_its_outcome():
+    class Everywhere(Site, run_on="all"):
+        pass
+
+    async with memory_cluster(1, machine=Everywhere) as cluster:
+        assert await Everywhere(await cluster.leader()).enter("eve")
+
+
+# --- initial values that the import computes --------------------------------------------------------------------------
+
+
+LOGINS = """
+import secrets
+from raftkit_core import Replicated, command, query
+
+class Logins(Replicated, name="logins/1"):
+    salt: bytes = {salt}
+    attempts: int = {attempts}
+    salted: list[bytes]
+
+    @command
+    def register(self) -> None:
+        self.salted.append(self.salt)
+
+    @query
+    def values(self) -> tuple[bytes, int, list[bytes]]:
+        return self.salt, self.attempts, self.salted
+"""
+
+
+@pytest.fixture
+def logins(tmp_path, monkeypatch):
+    """Deploy a release, and return a factory whose every machine comes from an import of its own."""
+
+    def deploy(salt="secrets.token_bytes()", attempts=1):
+        (path := tmp_path / "logins.py").write_text(source := LOGINS.format(salt=salt, attempts=attempts))
+
+        def imported():
+            monkeypatch.setitem(
+                sys.modules, "logins", module := module_from_spec(spec_from_file_location("logins", path))
+            )
+            exec(source, vars(module))
+            return machine_type(module.Logins)()
+
+        return imported
+
+    return deploy
+
+
+def caller(raft):
+    return raft.machine.schema.owner(raft)
+
+
+async def values_at(cluster):
+    return [await caller(raft).values() for raft in cluster.rafts.values()]
+
+
+async def roll(cluster, machine):
+    for node_id in list(cluster.rafts):
+        await cluster.stop(node_id)
+        await cluster.start(node_id, machine=machine)
+        await asyncio.sleep(5)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.slow
+@pytest.mark.parametrize("is_written_at_once", [False, True])
+async def test_founders_that_compute_different_values_get_the_leaders(is_written_at_once, logins):
+    async with memory_cluster(3, machine=logins()) as cluster:
+        if is_written_at_once:
+            await caller(cluster.raft("n2")).register()
+        await asyncio.sleep(10)
+        first, *others = await values_at(cluster)
+        assert others == [first, first]
+        assert first[2] == [first[0]] * is_written_at_once
+        status = await (await cluster.leader()).status()
+        assert not status.other_values
+        assert not status.diverged
+        await roll(cluster, logins(attempts=2))  # an edit counts for the values that were equal
+        assert await values_at(cluster) == [(first[0], 2, first[2])] * 3
+
+
+@pytest.mark.virtual_time
+@pytest.mark.slow
+async def test_a_deploy_before_the_first_command_assigns_nothing(logins):
+    async with memory_cluster(3, machine=logins(salt=b"a")) as cluster:
+        await cluster.leader()
+        await roll(cluster, logins(salt=b"b"))
+        assert await values_at(cluster) == [(b"b", 1, [])] * 3
+
+
+# --- keys that become equal -------------------------------------------------------------------------------------------
+
+
+def bank(compared, library="dataclass", run_on="leader"):
+    class Name(pydantic.BaseModel if library == "model" else object):
+        text: str
+
+        def __eq__(self, other):
+            return compared(self.text) == compared(other.text)
+
+        def __hash__(self):
+            return hash(compared(self.text))
+
+    if library != "model":
+        Name = dataclass(frozen=True)(Name)  # noqa: N806
+
+    class Club(NamedTuple):
+        members: frozenset[Name]
+
+    class Bank(Replicated, name="bank/1", run_on=run_on):
+        accounts: dict[Name, int]
+        histories: dict[Name, dict[int, int]]
+        clubs: list[Club]
+
+        @command
+        def open(self, attribute: str, texts: list[str]) -> None:
+            names = [Name(text=text) for text in texts]
+            if attribute == "clubs":
+                self.clubs.append(Club(frozenset(names)))
+            for at, name in enumerate(names if attribute != "clubs" else ()):
+                getattr(self, attribute)[name] = at if attribute == "accounts" else {at: at}
+
+        @command
+        def close(self, text: str) -> None:
+            del self.accounts[Name(text=text)]
+
+        @command
+        def reopen(self, text: str) -> None:
+            self.accounts[Name(text=text)] = self.accounts.pop(Name(text=text))
+
+        @query
+        def count(self) -> int:
+            return len(self.accounts) + len(self.histories) + sum(len(each.members) for each in self.clubs)
+
+    return Bank
+
+
+@pytest.mark.virtual_time
+@pytest.mark.slow
+@pytest.mark.parametrize("run_on", ["leader", "all"])
+@pytest.mark.parametrize("library", ["dataclass", "model"])
+@pytest.mark.parametrize(
+    ("attribute", "between"), [("accounts", 0), ("accounts", 100), ("histories", 0), ("histories", 100), ("clubs", 0)]
+)
+async def test_a_node_does_not_start_if_stored_keys_become_equal(attribute, between, library, run_on):
+    old, new = bank(str, library, run_on), bank(str.casefold, library, run_on)
+    others = [f"{number:01000}" for number in range(between)]  # so that the two keys are in different frames
+    async with memory_cluster(1, machine=old) as cluster:
+        await old(await cluster.leader()).open(attribute, ["Ann", *others])
+        await cluster.stop("n1")
+        await cluster.start("n1", machine=new)  # no two keys are equal yet
+        await cluster.stop("n1")
+        await cluster.start("n1", machine=old)
+        await old(await cluster.leader()).open(attribute, ["ANN", "ann"] if attribute == "clubs" else ["ann"])
+        count = await old(await cluster.leader()).count()
+        await cluster.stop("n1")
+        with pytest.raises(
+            LevelMismatch, match=rf'(?i){attribute} would lose data: .*keys {{"text":"ann"}} and {{"text":"ann"}}'
+        ):
+            await cluster.start("n1", machine=new)
+        await cluster.start("n1", machine=old)
+        assert await old(await cluster.leader()).count() == count
+
+
+@pytest.mark.virtual_time
+@pytest.mark.slow
+async def test_the_hint_leads_to_the_new_release():
+    old, new = bank(str), bank(str.casefold)
+    async with memory_cluster(3, machine=old) as cluster:
+        accounts = old(cluster.raft("n1"))
+        for text in "Ann", "ann":
+            await accounts.open("accounts", [text])
+        await asyncio.sleep(1)
+        assert not await starts(cluster, new, "n3")
+        await cluster.start("n3", machine=old)
+        await accounts.close("ann")
+        await asyncio.sleep(1)
+        for node_id in list(cluster.rafts):
+            await snapshot(cluster.raft(node_id))
+        await roll(cluster, new)
+        accounts = new(cluster.raft("n1"))
+        await accounts.reopen("ANN")
+        assert [await new(raft).count() for raft in cluster.rafts.values()] == [1] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run_on", ["leader", "all"])
+async def test_keys_that_are_only_in_the_log_are_not_merged_either(run_on, tmp_path):
+    def opened(folder, kind):
+        return open_raft("n1", network="memory:keys", data_dir=tmp_path / folder, state_machine=kind)
+
+    old = bank(str, run_on=run_on)
+    new = type("Bank", (bank(str.casefold, run_on=run_on),), {"__module__": "live_folders"})  # another source
+    async with opened("n1", old) as raft:
+        await raft.initialize(["n1"])
+        for text in "Ann", "Ann", "ann":
+            await old(raft, timeout=60).open("accounts", [text])
+        copy_folder(tmp_path / "n1", tmp_path / "killed")
+    with pytest.raises(RaftError, match="accounts would lose data" if run_on == "leader" else "replay"):
+        async with opened("killed", new) as raft:
+            await new(raft, timeout=60).count()
+    async with opened("killed", old) as raft:
+        assert await old(raft, timeout=60).count() == 2
