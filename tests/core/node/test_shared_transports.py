@@ -26,16 +26,11 @@ class Site:
 
 SITES = {hub: Site(hub) for hub in ("one", "two")}
 REUSED = {hub: partial(transport, hub) for hub in SITES}
-each_factory = pytest.mark.parametrize(
-    "factory_of",
-    [
-        pytest.param(REUSED.get, id="reused"),
-        pytest.param(lambda hub: lambda context: transport(hub, context), id="closure"),
-        pytest.param(lambda hub: lambda context, hub=hub: transport(hub, context), id="default"),
-        pytest.param(lambda hub: partial(transport, hub), id="partial"),
-        pytest.param(lambda hub: SITES[hub].transport, id="method"),
-    ],
-)
+NEW_EACH_TIME = [
+    pytest.param(lambda hub: lambda context: transport(hub, context), id="closure"),
+    pytest.param(lambda hub: partial(transport, hub), id="partial"),
+]
+SAME_EACH_TIME = [pytest.param(REUSED.get, id="reused"), pytest.param(lambda hub: SITES[hub].transport, id="method")]
 
 
 async def open_group(stack, group, network):
@@ -47,20 +42,33 @@ def groups_at(hub):
     return sorted(MemoryHub.named(hub).serving["n1"].services)
 
 
-@each_factory
-async def test_groups_with_equal_factories_share_a_transport(factory_of):
+@pytest.mark.parametrize("factory_of", SAME_EACH_TIME)
+async def test_groups_with_one_factory_share_a_transport(factory_of):
     async with AsyncExitStack() as stack:
         for group, network in [(group, factory_of("one")) for group in "abc"]:
             await open_group(stack, group, network)
         assert groups_at("one") == ["a", "b", "c"]
 
 
-@each_factory
-async def test_a_group_never_gets_the_transport_of_a_factory_that_was_freed(factory_of):
+@pytest.mark.parametrize("factory_of", NEW_EACH_TIME)
+async def test_another_factory_for_the_same_address_is_refused_with_the_cause(factory_of):
     async with AsyncExitStack() as stack:
-        for group, hub in zip("abcdef", ["one", "two"] * 3, strict=True):
-            await open_group(stack, group, factory_of(hub))
-        assert (groups_at("one"), groups_at("two")) == (["a", "c", "e"], ["b", "d", "f"])
+        await open_group(stack, "a", factory_of("one"))
+        with pytest.raises(AddressInUse, match="another transport of this process") as refusal:
+            await open_group(stack, "b", factory_of("one"))
+        assert "make the factory once" in refusal.value.hint
+        assert groups_at("one") == ["a"]
+
+
+async def test_an_address_that_no_other_node_has_is_not_blamed_on_a_factory():
+    class Taken(MemoryNetworkFactory):
+        async def serve(self, group, service):
+            raise AddressInUse("the port is in use")
+
+    async with AsyncExitStack() as stack:
+        await open_group(stack, "a", REUSED["one"])
+        with pytest.raises(AddressInUse, match=r"^the port is in use\n"):
+            await open_group(stack, "b", Taken("two", "n1"))
 
 
 class Topic(MemoryNetworkFactory):
@@ -70,28 +78,12 @@ class Topic(MemoryNetworkFactory):
         return Node(self.node_id)
 
 
-def transport_of_group(context):
-    return transport(context.group, context)
+def topic_of_group(context):
+    return Topic(context.group, context.node_id)
 
 
-@pytest.mark.parametrize(
-    "new_factory",
-    [
-        pytest.param(lambda: lambda context: transport_of_group(context), id="different addresses"),
-        pytest.param(lambda: lambda context: Topic(context.group, context.node_id), id="by group"),
-        pytest.param(lambda: lambda context: Topic(context.cluster, context.node_id), id="by cluster"),
-    ],
-)
-async def test_equal_factories_that_give_different_transports_share_nothing(new_factory):
+async def test_factories_from_one_line_share_nothing():
     async with AsyncExitStack() as stack:
         for group in SITES:
-            await open_group(stack, group, new_factory())
+            await open_group(stack, group, lambda context: topic_of_group(context))
         assert (groups_at("one"), groups_at("two")) == (["one"], ["two"])
-
-
-async def test_another_factory_for_the_same_address_is_refused():
-    async with AsyncExitStack() as stack:
-        await open_group(stack, "a", REUSED["one"])
-        with pytest.raises(AddressInUse):
-            await open_group(stack, "b", SITES["one"].transport)
-        assert groups_at("one") == ["a"]
