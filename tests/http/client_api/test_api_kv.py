@@ -87,7 +87,7 @@ async def test_the_requested_consistency_is_passed_to_raft(api_node: Any, query:
     async with api_node() as node:
         await node.ask("GET", f"/v1/kv/k{query}")
         await node.ask("GET", f"/v1/kv{query}")
-    found = [(Get("k"), ReadPolicy.STALE), (ListKeys(max_bytes=MAX_LIST_BYTES), ReadPolicy.STALE)]
+    found = [(Get("k"), ReadPolicy.STALE), (ListKeys(limit=1000, max_bytes=MAX_LIST_BYTES), ReadPolicy.STALE)]
     assert [read for read in node.raft.reads if not callable(read[0])] == found, "at a position that is confirmed"
     confirmed = [asked for query, asked in node.raft.reads if callable(query)]
     assert confirmed == ([] if policy is ReadPolicy.STALE else [policy] * 2)

@@ -79,11 +79,8 @@ async def test_a_browser_that_has_seen_a_revision_of_a_former_cluster_begins_ane
     async with api_node() as node:
         status, document = await node.ask("GET", "/v1/watch", headers={"Last-Event-ID": "236"})
         assert (status, document["error"]["code"]) == (410, "COMPACTED")
-        # This id is only the echo of a start that lies ahead.
-        async with node.http.get(
-            f"{node.url}/v1/watch?from_revision=237", headers={"Last-Event-ID": "236"}
-        ) as response:
-            assert await some(response, 1) == [("progress", {"revision": 236})]
+        status, document = await node.ask("GET", "/v1/watch?from_revision=237")
+        assert (status, document["error"]["code"]) == (410, "COMPACTED")
 
 
 async def test_an_idle_watch_reports_the_current_revision(api_node: Any) -> None:

@@ -110,7 +110,7 @@ async def test_the_requested_consistency_reaches_the_node(api_node: Any) -> None
 
 
 async def test_a_list_is_collected_from_pages(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkit_http.client.base.MAX_LIST_KEYS", 2)
+    monkeypatch.setattr("raftkit_http.client.key_lists.MAX_LIST_KEYS", 2)
     async with api_node() as node, HttpClusterClient([node.url]) as client:
         for number in range(7):
             await client.kv_put(f"p{number}", b"v")

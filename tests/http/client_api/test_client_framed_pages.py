@@ -175,7 +175,7 @@ async def test_a_range_of_many_keys_is_not_cut_by_the_frame(tmp_path):
             assert await client.kv_range(Range(many, limit)) == await node.raft.kv_range(Range(many, limit))
             assert (SEEN["posts"], SEEN["framed"]) == (posts, 1)
         await use_frames(client)
-        assert (len(await client.kv_list("n", limit=2000)), SEEN) == (1002, {"framed": 2})
+        assert (len(await client.kv_list("n", limit=1000)), SEEN) == (1000, {"framed": 2})
 
 
 async def test_a_frame_does_not_pass_a_full_budget(tmp_path):

@@ -25,7 +25,8 @@ CHANGE = b'event: put\ndata: {"type":"put","key":"a","value":"1","revision":6,"p
 
 
 async def test_list_and_watch_delivers_the_writes_between_two_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkit_http.client.base.MAX_LIST_KEYS", 1)
+    monkeypatch.setattr("raftkit_http.client.key_lists.MAX_LIST_KEYS", 1)
+    monkeypatch.setattr("raftkit_http.client.key_lists.MAX_KEYS_AT_ONCE", 1)
     (url,) = free_urls(1)
     async with (
         open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft,
@@ -36,7 +37,7 @@ async def test_list_and_watch_delivers_the_writes_between_two_pages(monkeypatch:
 
         async def call_and_write(*arguments, **options):
             answer = await call(*arguments, **options)
-            if getattr(answer, "more", False):
+            if getattr(answer, "more", False) and hasattr(answer, "records"):
                 await raft.kv_put("a", b"new")
             return answer
 

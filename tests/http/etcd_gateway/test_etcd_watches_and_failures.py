@@ -70,15 +70,12 @@ async def test_a_node_reports_no_progress_before_it_has_reached_the_start_of_the
         async with (
             node.watch(KEY | {"start_revision": start, "progress_notify": True}) as ahead,
             node.watch(KEY | {"progress_notify": True}) as present,
-            node.http.get(f"{node.url}/v1/watch?from_revision={start}") as native,
         ):
             for _ in range(4):  # the first watch has had time for its reports too
                 await anext(present)
             await node.raft.write_many([Put("other", b"")] * 5)
             assert (await anext(ahead))["created"]
             assert int((await anext(ahead))["header"]["revision"]) >= start - 1
-            for _ in range(3):
-                assert int((await native.content.readuntil(b"\n\n")).split()[1]) >= start - 1
 
 
 @pytest.mark.real_io

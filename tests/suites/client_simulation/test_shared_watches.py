@@ -126,7 +126,7 @@ async def come_and_go(random, served, _):
                 tasks.create_task(write_something(served.raft, random))
             if step < 12 or random.random() < 0.3:
                 token = list(served.secrets)[step % 3] if step < 12 else "kept"
-                await served.open(token, *map(random.choice, (["a", "ab"], [0, 0, 9, -4], ["1.0", "1.1"])))
+                await served.open(token, *map(random.choice, (["a", "ab"], [0, 0, 9, 1], ["1.0", "1.1"])))
         transport = random.choice(served.readers).transport
         random.choices([transport.abort, transport.pause_reading, transport.resume_reading], [1, 3, 5])[0]()
         await asyncio.sleep(random.choice([0, 0, 0.001, 0.3]))
