@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
-from raftkit_core.errors import BadCommand
+from raftkit_core.errors import BadCommand, StorageError
 from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.recovery import SCAN_BYTES
 from raftkit_core.runtime.replay_check import unreadable_command
 from raftkit_core.state_machine.classes import ClassMachine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.levels import Levels, ran_on_every_node
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.storage.snapshot_format import read_snapshot
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.decoding import DECODE_ERRORS
 from raftkit_core.types.entry import NORMAL, Entry, decode_envelope
 from raftkit_core.types.identity import StoreIdentity
@@ -30,7 +34,8 @@ async def check_stored_commands(
     """Check the entries after the snapshot, if the commands of ``machine`` have changed since the node last ran.
     Raises: LevelMismatch, StorageError."""
     stored = (identity.levels or {}).get(machine.name)
-    if stored is None or (check := _check_for(machine, stored)) is None:
+    check = _check_for(machine, stored) if stored else await _check_without_level(identity, snapshots, machine)
+    if check is None:
         return
     log, snapshot, state = await storage.read_state(), await snapshots.current(), await machine.applied_state()
     start = max(map(index_of, (log.last_purged, state.applied, None if snapshot is None else snapshot.last_log_id))) + 1
@@ -52,6 +57,28 @@ def _check_for(machine: RaftStateMachine, stored: StoredLevel) -> Callable[[byte
     levels = Levels.of(machine)
     is_same = any(each.description(stored.level) == stored.places for each in (levels, levels.with_annotated_types()))
     return None if is_same else partial(_check_readable, machine)
+
+
+async def _check_without_level(
+    identity: StoreIdentity, snapshots: RaftSnapshotStorage, machine: RaftStateMachine
+) -> Callable[[bytes, str], None] | None:
+    """A node that ends right after its first commit has saved no level, so only its data tells where the commands of
+    its class have run. A restored backup may switch to the leader."""
+    if not isinstance(machine, EffectMachine) or machine.leader_runs_from > 1:
+        return None
+
+    def refuse(*_: object) -> None:
+        raise ran_on_every_node(machine.name, type(machine), 1)
+
+    with suppress(StorageError):  # the recovery deals with a damaged snapshot
+        if not identity.needs_index_jump and (source := await snapshots.source()) is not None:
+            try:
+                (system := SystemMachine()).restore((await read_snapshot(source.open(0))).system)
+            finally:
+                await source.close()
+            if not (system.stored_types or system.last_effect):
+                refuse()
+    return refuse
 
 
 def _check_readable(machine: RaftStateMachine, body: bytes, where: str) -> None:
