@@ -81,6 +81,7 @@ def test_hints_for_a_wiped_majority_lead_to_recovery_and_never_to_a_second_clust
 
 
 def test_a_parked_node_and_a_damaged_one_rejoin_by_following_their_hints(cluster: RealCluster) -> None:
+    cluster.nodes["n3"].storage = "sqlite:raft.db"
     begin(cluster)
     cluster.kill("n1")
     cluster.wipe("n1")
@@ -142,7 +143,7 @@ def test_a_moved_single_voter_gets_its_new_address_by_following_its_log(cluster:
     cluster.at("n1", "kv", "put", "money", "100")
     cluster.kill("n1")
     move(cluster)
-    cluster.start("n1")
+    cluster.start("n1", founders=())  # it would record the address of an initial cluster
     hint = f"raftkit member rejoin n1 --url {cluster.urls['n1']}"
     soon(lambda: hint in cluster.nodes["n1"].log.read_text(), "the hint in the log")
     leader_of(cluster, "n1")

@@ -129,7 +129,7 @@ def test_a_migrated_node_goes_on_and_the_old_store_is_refused(cluster: RealClust
     leader_of(cluster)
     cluster.at("n1", "kv", "put", "k", "v")
     cluster.kill("n3")
-    cluster.command("storage", "migrate", "--id", "n3", "--from", "sqlite:raft.db", "--to", "sqlite:moved.db", "--yes")
+    cluster.command("storage", "migrate", "--id", "n3", "--from", "segments:log", "--to", "sqlite:moved.db", "--yes")
     cluster.start("n3")
     assert cluster.nodes["n3"].process.wait(20) == 10
     assert "--storage sqlite:moved.db" in cluster.nodes["n3"].log.read_text()

@@ -393,7 +393,7 @@ def test_the_folder_of_another_node_or_cluster_is_10_and_stays_untouched(shell: 
 
 def test_a_corrupt_row_is_10_and_is_left_as_it_was(shell: Shell) -> None:
     port = free_ports(1)[0]
-    fill(shell, port)
+    fill(shell, port, "--storage", "sqlite:raft.db")
     store = shell.folder / "n1" / "raft.db"
     with contextlib.closing(sqlite3.connect(store)) as connection:
         connection.execute(
