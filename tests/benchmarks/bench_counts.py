@@ -130,7 +130,8 @@ async def compare(trees: dict[str, Path], loads: list[str], repeats: int, *, cou
         clusters = []
         for tree in trees.values():
             environment = {"PYTHONPATH": os.pathsep.join(str(tree / package) for package in PACKAGES)}
-            clusters.append(await stack.enter_async_context(raftkit_servers(program=program, environment=environment)))
+            servers = raftkit_servers("--storage", "segments:log", program=program, environment=environment)
+            clusters.append(await stack.enter_async_context(servers))
         for load in loads:
             turns = await take_turns(clusters, load, repeats, counts=counts)
             print(f"\n{load:28}", *(f"{name[-10:]:>10}" for name in trees))
