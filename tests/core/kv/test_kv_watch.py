@@ -202,7 +202,7 @@ async def test_the_cache_of_decoded_batches_is_bounded() -> None:
     tracemalloc.start()
     try:
         watch = KvWatch(ring, "", 1)
-        count = len(await watch.take()) + len(await watch.take())
+        count = sum([len(await watch.take(timeout=1)) for _ in range(10)])
         kept_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import Any, TypeAlias, overload
@@ -103,32 +104,43 @@ class KvPart(msgspec.Struct, eq=False):
     """Size of the batch as counted against the limit of the watch buffer: one for each changed key, and at least one
     for each command."""
 
-    def commands(self) -> list[Any]:
-        """Decode the commands."""
-        return _CODEC.decode_commands([decode_envelope(each).body for each in self.entries.payloads])
-
     def lacks_value(self, changes: Sequence[KeyChange]) -> bool:
         """Whether the previous value of one of ``changes`` was dropped."""
         if not isinstance(self.outcome, BatchChanges) or not (dropped := self.outcome.without_values):
             return False
         return any(each.previous is not None and dropped.get(each.key) == each.previous.revision for each in changes)
 
-    def key_changes(self) -> list[KeyChange]:
-        """Return all changes, in log order."""
+    def key_changes(self, revisions: Sequence[int] | None) -> list[KeyChange]:
+        """Return the changes of the entries with the given ``revisions``, or of all entries, in log order."""
         indexes, outcome = indexes_of(self.entries), self.outcome
+        payloads: Sequence[bytes] = self.entries.payloads
+        effects = outcome.by_entry if isinstance(outcome, BatchChanges) else outcome
+        if revisions is not None:
+            positions = [bisect_left(indexes, each) for each in revisions]
+            indexes, payloads, effects = (
+                revisions,
+                [payloads[at] for at in positions],
+                [effects[at] for at in positions],
+            )
         if not isinstance(outcome, BatchChanges):
-            return [each for entry in zip(indexes, self.commands(), outcome, strict=True) for each in _inferred(*entry)]
+            return [
+                each for entry in zip(indexes, _commands(payloads), effects, strict=True) for each in _inferred(*entry)
+            ]
         found: list[KeyChange] = []
         commands: list[Any] = []
-        for position, effect in enumerate(outcome.by_entry):
+        for position, effect in enumerate(effects):
             if isinstance(effect, tuple):
                 found += effect
             else:
-                commands = commands or self.commands()
+                commands = commands or _commands(payloads)
                 put, index = commands[position], indexes[position]
                 record = record_after(put.key, put.value, index, effect, outcome.level)
                 found.append(KeyChange(put.key, index, record, effect))
         return found
+
+
+def _commands(payloads: Sequence[bytes]) -> list[Any]:
+    return _CODEC.decode_commands([decode_envelope(each).body for each in payloads])
 
 
 def _inferred(index: int, command: Any, result: Any) -> Iterator[KeyChange]:

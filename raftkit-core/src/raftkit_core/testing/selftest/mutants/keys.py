@@ -112,12 +112,12 @@ async def _(original: Original[Awaitable[RangeResult]], self: RaftKeys, query: A
 
 @mutant("watch-lacks-expired-keys", "safety", "runtime", profile="leases")
 @around(KvPart, "key_changes")
-def _(original: Original[list[KeyChange]], self: KvPart) -> list[KeyChange]:
+def _(original: Original[list[KeyChange]], self: KvPart, revisions: Any) -> list[KeyChange]:
     """A watch does not report the deletion of a key that had a lease."""
-    return [each for each in original(self) if each.record or not (each.previous and each.previous.lease)]
+    return [each for each in original(self, revisions) if each.record or not (each.previous and each.previous.lease)]
 
 
 @mutant("watch-resumes-over-changes", "safety", "runtime", profile="leases")
 def _(patch: Patch) -> None:
     """After a restart, a watch skips entries that changed its keys."""
-    patch.set(watch_resume, "_may_change", lambda entry, low, high: False)
+    patch.set(watch_resume, "_changed_keys", lambda entry: ())

@@ -1,0 +1,26 @@
+"""Finds the changes of a few keys among many, so that a watch that is behind need not read all of them."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+
+
+class KeyIndex:
+    """The revisions that have changed each key, in a part of the log that ends at the revision ``last``."""
+
+    def __init__(self, last: int) -> None:
+        self.last = last
+        self._changes: list[tuple[str, int]] = []
+
+    def extend(self, changes: Iterable[tuple[str, int]], last: int, oldest: int = 0) -> None:
+        """Add the key and revision of all ``changes`` up to ``last``, and forget those before ``oldest``."""
+        self._changes = [each for each in self._changes if each[1] >= oldest]
+        self._changes += changes
+        self._changes.sort()
+        self.last = last
+
+    def revisions(self, low: str, high: str, first: int) -> list[int]:
+        """Return, in order, the revisions from ``first`` on that have changed a key with ``low <= key < high``."""
+        changes = self._changes[bisect_left(self._changes, (low,)) : bisect_left(self._changes, (high,))]
+        return sorted({revision for _, revision in changes if revision >= first})
