@@ -45,7 +45,7 @@ async def test_a_large_revision_is_one_chunk() -> None:
         await node.raft.kv_put("c", b"")
         async with node.watch(EVERY_KEY | {"start_revision": first}) as documents:
             await anext(documents)
-            assert [len((await anext(documents))["events"]) for _ in range(2)] == [101, 1]
+            assert [len((await anext(documents))["events"]) for _ in range(3)] == [1, 100, 1]
 
 
 async def test_only_a_watch_that_asks_for_it_gets_progress() -> None:

@@ -10,13 +10,12 @@ watch again once it has ended.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 from typing import Any
 
 from aiohttp import web
 
 from raftkit_core.errors import Compacted, RaftError
-from raftkit_core.kv.watch import RangeWatch
+from raftkit_core.kv.watch import RangeWatch, take_at_most
 from raftkit_core.types.keys import If, KeyChange, Keys
 from raftkit_http.api.deferred import ITEM_BYTES, Encoding, deferred_list
 from raftkit_http.api.middleware import Call
@@ -62,6 +61,7 @@ async def post_watch(call: Call) -> web.StreamResponse:
         oldest = error.oldest
         await _move_revision_to(call, oldest)
         return await stream.serve(lambda: sender.refuse_compacted(oldest))
+    take_at_most(watch, STREAM_WRITE_BYTES)
     return await stream.serve(lambda: sender.follow(watch, keys))
 
 
@@ -122,11 +122,8 @@ class _Sender:
             call.caller = call.api.access.require_current(call.caller)
             rights.require_keys(call, keys)
             if shown := [change for change in changes if _type_of(change) not in self._hidden]:
-                parts = list(self._parts(shown))
-                async with self._stream.holding(sum(size for _, size in parts)):
-                    for part, size in parts:
-                        await self._send(part[-1].revision, events=deferred_list(part, self._event, size))
-                return
+                changes.clear()
+                return await self._send_changes(shown)
             if self._stream.is_gone:
                 return
             if changes:
@@ -145,17 +142,13 @@ class _Sender:
                 size += key_bytes + len(record.value)
         return size
 
-    def _parts(self, changes: list[KeyChange]) -> Iterator[tuple[list[KeyChange], int]]:
-        """Split ``changes`` between revisions, into parts of about ``STREAM_WRITE_BYTES``. Yield each with its size."""
-        part: list[KeyChange] = []
-        size = 0
-        for change in changes:
-            if size >= STREAM_WRITE_BYTES and change.revision != part[-1].revision:
-                yield part, size
-                part, size = [], 0
-            part.append(change)
-            size += self._size_of(change)
-        yield part, size
+    async def _send_changes(self, changes: list[KeyChange]) -> None:
+        """Empties ``changes``, so that their values take no memory while the reader is slow."""
+        size = sum(map(self._size_of, changes))
+        async with self._stream.holding(size):
+            pieces = await self._encoded(changes[-1].revision, events=deferred_list(changes, self._event, size))
+            changes.clear()
+            await self._stream.send_chunk(pieces)
 
     def _event(self, change: KeyChange) -> Message:
         previous = key_value(change.previous) if self._request.prev_kv else None
@@ -170,8 +163,12 @@ class _Sender:
         await self._send(0, canceled=True, compact_revision=oldest)
 
     async def _send(self, revision: int | None, **fields: Any) -> None:
+        await self._stream.send_chunk(await self._encoded(revision, **fields))
+
+    async def _encoded(self, revision: int | None, **fields: Any) -> list[bytes]:
         fields = {"header": header(self._call.raft, revision), "watch_id": self._request.watch_id} | fields
-        await self._stream.send_document(Encoding({"result": message(**fields)}, end=b"\n"))
+        document = Encoding({"result": message(**fields)}, end=b"\n")
+        return [piece async for piece in document.pieces()] if document.is_large else [document.at_once()]
 
 
 def _type_of(change: KeyChange) -> str:
