@@ -24,6 +24,7 @@ from suites.client_simulation.planted import (
     suited_seeds,
 )
 from suites.client_simulation.run import run
+from suites.client_simulation.workloads.bursts import bursts
 
 RECORDED_SEEDS = 3
 
@@ -76,6 +77,8 @@ def run_seed(options, seed):
         return run_planted(options.plant, seed, is_verbose=options.verbose)
     plan = (LeasePlan if options.long_leases else LeaderPlan if options.leader else plan_of)(seed)
     plan.retrying_share = 1.0 if options.retry_writes else 0.5
+    if not options.long_leases:
+        plan.workloads = [*plan.workloads, bursts, bursts]
     return run(plan, is_verbose=options.verbose, on_channels=options.channels or seed // 4 % 2 == 1)
 
 

@@ -93,6 +93,8 @@ class History:
     balanced: set[str] = field(default_factory=set)
     """The users whose only endpoint is the balancer."""
     forgotten_connections: int = 0
+    batches: list[int] = field(default_factory=list)
+    """The number of writes in each batch that a follower has forwarded."""
     failures: list[str] = field(default_factory=list)
     """The tracebacks of exceptions that ended the run or were logged."""
     ended: float = inf

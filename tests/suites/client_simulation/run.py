@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 from simulated_machine import simulated_machine
 
+from raftkit_core.services.batch_outcomes import BatchOutcomes
 from raftkit_core.testing.virtual_time import OWNER, VirtualDeadlock
 from raftkit_http import Client
 from raftkit_http.client import channels
@@ -23,6 +24,7 @@ from suites.client_simulation.history import History
 from suites.client_simulation.rules import Violation, all_rules
 from suites.client_simulation.rules.availability import SETTLING_SECONDS
 from suites.client_simulation.segment_disk import segment_folder
+from suites.client_simulation.workloads.bursts import bursts
 from suites.client_simulation.workloads.ledger import audit
 from suites.client_simulation.workloads.watches import watch_an_area, watch_several_areas
 from suites.client_simulation.world import User, World
@@ -63,6 +65,7 @@ def play(plan, *, is_verbose=False, on_channels=False):
         plan.workloads = [*plan.workloads, watch_several_areas]
     with (
         patch.object(channels, "OWN_REQUESTS", 0 if on_channels else channels.OWN_REQUESTS),
+        counting_batches(history.batches),
         logging_to(history.failures, is_verbose),
         segment_folder() as folder,
         suppress(VirtualDeadlock),
@@ -83,6 +86,7 @@ def judge(history):
     """Return the first violation of each rule by the rule's name, and how much the rules have judged."""
     violations, covered = {}, Counter(calls=len(history.calls), seconds=round(history.ended))
     covered["forgotten connections"] = history.forgotten_connections
+    covered["forwarded batches"], covered["writes in batches"] = len(history.batches), sum(history.batches)
     for rule in all_rules():
         try:
             covered.update(rule(history))
@@ -143,7 +147,8 @@ def _start_user(world, kind, workload):
     timeout = random.choice([2, 5, 5, 10])
     options = {"timeout": timeout, "discover": random.random() < 0.7, "lock_ttl": random.choice([4, 15, 15])}
     if kind != "etcd":
-        if Random(f"{world.plan.seed}/{user.name}/route").random() < world.plan.balanced_share:
+        is_balanced = Random(f"{world.plan.seed}/{user.name}/route").random() < world.plan.balanced_share
+        if is_balanced or workload is bursts:
             urls, options["discover"] = [world.balancer.url], False
             world.history.balanced.add(user.name)
         options["retry_writes"] = Random(f"{world.plan.seed}/{user.name}/retry").random() < world.plan.retrying_share
@@ -154,6 +159,16 @@ def _start_user(world, kind, workload):
             await workload(user)
 
     return spawn(user.name, work())
+
+
+def counting_batches(sizes):
+    write_batch = BatchOutcomes.write_batch
+
+    def counted(self, operation, timeout):
+        sizes.append(len(operation.writes))
+        return write_batch(self, operation, timeout)
+
+    return patch.object(BatchOutcomes, "write_batch", counted)
 
 
 @contextmanager

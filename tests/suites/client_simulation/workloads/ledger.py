@@ -12,7 +12,7 @@ from suites.client_simulation.workloads.keys import SESSION_TIMEOUT, write
 
 async def ledger(user):
     while True:
-        await _append(user, None)
+        await _think_and_append(user, None)
 
 
 async def ledger_in_sessions(user):
@@ -25,7 +25,7 @@ async def ledger_in_sessions(user):
             continue
         session = opening.result
         opening.issued = ("session", session.ref.token)
-        while not isinstance((await _append(user, session, uses=opening)).error, SessionExpired):
+        while not isinstance((await _think_and_append(user, session, uses=opening)).error, SessionExpired):
             pass
         await session.abandon()
 
@@ -45,10 +45,14 @@ def call_with_label(client, session, method, arguments):
     return client.call_command(method, arguments)
 
 
-async def _append(user, session, **details):
+async def _think_and_append(user, session, **details):
     await user.think(2)
     if user.random.random() < 0.2:
         await audit(user)
+    return await append(user, session, **details)
+
+
+async def append(user, session=None, **details):
     entry = f"ledger/{user.unique()}"
     if user.world.plan.has_keys:
         return await write(user, "ledger/", Put(entry, b"entry"), session, entry=entry, **details)

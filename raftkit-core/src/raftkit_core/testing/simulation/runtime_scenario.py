@@ -85,16 +85,17 @@ PROFILES = (
 
 ``swarm`` omits half of the kinds of faults and draws the rates of the rest. ``staged`` plays hand-picked fault
 sequences (runtime_scenes.py). ``mixed`` rotates through other profiles by the seed. ``bursts`` does too, and also
-delivers several messages at a time. In ``stores`` disks are copied and damaged. In ``upgrades`` nodes change the
-release of the state machine. In ``locks`` clients increment counters under locks, while holders are evicted and
-leadership is transferred. In ``rejoins`` a voter is down while two others rejoin with empty disks, and then the three
-must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cancel timers. In
-``leases`` they hold leases, run conditional transactions, and read and watch ranges. In ``autopilot``
-no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes. In
-``soundness`` they also get wrong states, full disks and hanging state machines. In ``lasting`` every seed ends with a
-fault that is never healed, as some seeds of ``mixed`` do. In ``power`` the state machine defers its syncs, while
-logs are purged and the power fails often. In ``damage`` bits flip and files vanish, and the nodes repair them or rejoin
-without an operator. In ``restores`` the running cluster is taken back to backups, with a fault at some step of that.
+delivers several messages at a time; there, and in every fifth seed of most profiles, clients write in bursts. In
+``stores`` disks are copied and damaged. In ``upgrades`` nodes change the release of the state machine. In ``locks``
+clients increment counters under locks, while holders are evicted and leadership is transferred. In ``rejoins`` a voter
+is down while two others rejoin with empty disks, and then the three must elect a leader (missed_rejoin.py). In
+``timers`` clients schedule and cancel timers. In ``leases`` they hold leases, run conditional transactions, and read
+and watch ranges. In ``autopilot`` no operator helps, while nodes die, flap, leave and lose their disks, and the policy
+changes. In ``soundness`` they also get wrong states, full disks and hanging state machines. In ``lasting`` every seed
+ends with a fault that is never healed, as some seeds of ``mixed`` do. In ``power`` the state machine defers its syncs,
+while logs are purged and the power fails often. In ``damage`` bits flip and files vanish, and the nodes repair them or
+rejoin without an operator. In ``restores`` the running cluster is taken back to backups, with a fault at some step of
+that.
 """
 
 LASTING_IN_ANY_VOTER = (
@@ -114,6 +115,8 @@ _OPERATIONS: dict[str, float] = {"put": 8.0, "put_once": 3.0, "get": 8.0, "lease
 """How often each kind of client operation is sent per second, by all clients together."""
 ABANDONED = 0.1
 """Rate per second at which a client abandons its session and opens a new one."""
+BURSTS = 2.0
+"""Rate per second of the bursts of writes, in the seeds that have them."""
 _NETWORK = {"partition": 0.15, "isolate": 0.1, "cut": 0.2, "hold": 0.15, "flap": 0.05, "storm": 0.1}
 _PROCESS = {"crash": 0.25, "power_loss": 0.1, "pause": 0.12}
 _DISK = {"slow_disk": 0.15, "hang_disk": 0.08, "full_disk": 0.04, "failing_disk": 0.05, "rot": 0.02, "wipe": 0.02}
@@ -253,6 +256,8 @@ def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> R
         actions += _rollouts(draw, ids, seconds)
     session_ttl_ms, abandoned = _sessions(Random(f"runtime sessions {profile} {seed}"), actions, seconds)
     actions += abandoned if kind not in ("timers", "leases") else []
+    if "cas" in rates and (profile == "bursts" or seed % 5 == 4):
+        actions += _bursts(Random(f"runtime bursts {profile} {seed}"), seconds)
     if kind in ("locks", "restores"):
         actions = [_with_contention(action) for action in actions]
     actions += _wall_jumps(Random(f"runtime wall clocks {profile} {seed}"), ids, seconds)
@@ -466,6 +471,21 @@ def _operations(draw: Random, seconds: float, rates: dict[str, float], busy: flo
                     pick=draw.randrange(1 << 30),
                 )
             )
+    return found
+
+
+def _bursts(draw: Random, seconds: float) -> list[RuntimeAction]:
+    """Draw writes that reach one node at the same moment, so that a follower forwards them as a batch.
+
+    A burst has clients of its own, because a client that waits for an earlier call would miss the moment.
+    """
+    kinds: tuple[RuntimeActionKind, ...] = ("put", "put", "put", "cas", "put_once")
+    found = []
+    for burst, at_s in enumerate(sorted(draw.uniform(0.1, seconds) for _ in range(int(BURSTS * seconds)))):
+        pick = draw.randrange(1 << 30)
+        for number in range(draw.choice((2, 3, 5, 9))):
+            client, key, value = f"w{burst % 4}-{number}", f"b{draw.randint(1, 12)}", f"b{burst}-{number}"
+            found.append(RuntimeAction(round(at_s, 3), draw.choice(kinds), "", 0.0, pick, client, key, value))
     return found
 
 

@@ -271,6 +271,8 @@ class SimLink(_MemoryLink):
         self._hub.counts[kind.name.lower()] += 1
         self._hub.trace.event("ask", self._src, (self._dst, kind.name, message), crc32(frame))
         self._hub.observer.asks(self._src, self._dst, kind, message)
+        if kind is Kind.FORWARD and message.operation in ("write_batch", "more_outcomes"):
+            self._hub.trace.seen(f"forward.{message.operation}")
         if self._hub.fault(self._src, self._dst) == "refused":
             error = Unreachable(f"{self._dst} cannot be reached from {self._src}")
             asyncio.get_running_loop().call_soon(self._connection.fail, request_id, error)
