@@ -70,8 +70,8 @@ class Servers:
     def pids(self) -> list[int]:
         return [process.pid for process in self.processes.values()]
 
-    def client(self, url: str) -> Client:
-        return Client([url], **self.credentials())
+    def client(self, url: str, *, discover: bool = True) -> Client:
+        return Client([url], discover=discover, **self.credentials())
 
     def credentials(self) -> dict[str, str]:
         return {}
@@ -99,6 +99,10 @@ class Servers:
             return seen.pop() if len(seen) == 1 else None
 
         return await until(agreed)
+
+    async def follower(self) -> str:
+        leader = await self.leader()
+        return next(url for url in self.urls.values() if url != leader)
 
 
 class SecuredServers(Servers):

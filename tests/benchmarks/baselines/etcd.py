@@ -1,4 +1,4 @@
-"""Three members of etcd with their defaults, called at the leader: from Python with aetcd, and natively with h2load."""
+"""Three members of etcd with their defaults, called from Python with aetcd, and natively with h2load."""
 
 from __future__ import annotations
 
@@ -31,25 +31,38 @@ class Etcd:
 
         return await until(leading)
 
+    async def follower(self) -> str:
+        leader = await self.leader()
+        return next(url for url in self._urls if url != leader)
+
     @asynccontextmanager
-    async def python_clients(self, count: int) -> AsyncIterator[list[Any]]:
+    async def python_clients(self, count: int, url: str | None = None) -> AsyncIterator[list[Any]]:
+        """Clients of the member at ``url``, or else of the leader."""
         import aetcd
 
-        port = int((await self.leader()).rpartition(":")[2])
+        port = int((url or await self.leader()).rpartition(":")[2])
         async with AsyncExitStack() as stack:
             yield [await stack.enter_async_context(aetcd.Client("127.0.0.1", port)) for _ in range(count)]
 
     async def call_natively(
-        self, method: str, request: Any, connections: int, streams: int, seconds: float, *, calls: int = 1
+        self,
+        method: str,
+        request: Any,
+        connections: int,
+        streams: int,
+        seconds: float,
+        *,
+        calls: int = 1,
+        url: str | None = None,
     ) -> Sample:
         """Repeat a method of the service KV with a message of ``aetcd.rpc``. One operation is so many ``calls``."""
-        leader = await self.leader()
-        url, message = f"{leader}/etcdserverpb.KV/{method}", request.SerializeToString()
-        before = await _succeeded(leader, method)
+        member = url or await self.leader()
+        route, message = f"{member}/etcdserverpb.KV/{method}", request.SerializeToString()
+        before = await _succeeded(member, method)
         meter = Meter(self.pids)
-        times = await h2load.call_grpc(url, message, connections, streams, seconds)
+        times = await h2load.call_grpc(route, message, connections, streams, seconds)
         meter.stop()
-        del times[await _succeeded(leader, method) - before :]  # h2load takes an error of gRPC for a success
+        del times[await _succeeded(member, method) - before :]  # h2load takes an error of gRPC for a success
         return meter.sample([sum(times[end - calls : end]) for end in range(calls, len(times) + 1, calls)], seconds)
 
 

@@ -27,11 +27,16 @@ class Load(NamedTuple):
     outstanding: int
     clients: int
     etcd_clients: int
+    at_follower: bool = False
+
+    async def url_in(self, cluster: Servers | Etcd) -> str:
+        return await (cluster.follower() if self.at_follower else cluster.leader())
 
 
 MANY_CALLERS = Load("one client, 256 concurrent requests", 256, clients=1, etcd_clients=8)
 MANY_CLIENTS = Load("64 clients, one request each", 64, clients=64, etcd_clients=64)
 ALONE = Load("one at a time", 1, clients=1, etcd_clients=1)
+FORWARDED = MANY_CALLERS._replace(name=f"{MANY_CALLERS.name}, through a follower", at_follower=True)
 LOADS = (MANY_CALLERS, MANY_CLIENTS, ALONE)
 HEADLINES = (
     f"durable writes: {MANY_CALLERS.name}",
@@ -55,19 +60,20 @@ def _on_each(clusters: dict[str, Servers], who: str, run: Callable[..., Any], *a
 
 
 async def with_clients(servers: Servers, load: Load, operation: Operation, seconds: float) -> Sample:
-    url = await servers.leader()
+    connect = partial(servers.client, await load.url_in(servers), discover=not load.at_follower)
     async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(servers.client(url)) for _ in range(load.clients)]
+        clients = [await stack.enter_async_context(connect()) for _ in range(load.clients)]
         return await closed_loop(_callers(clients, load, operation), seconds, servers.pids)
 
 
 async def with_aetcd(etcd: Etcd, load: Load, operation: Operation, seconds: float) -> Sample:
-    async with etcd.python_clients(load.etcd_clients) as clients:
+    async with etcd.python_clients(load.etcd_clients, await load.url_in(etcd)) as clients:
         return await closed_loop(_callers(clients, load, operation), seconds, etcd.pids)
 
 
 async def _natively(etcd: Etcd, load: Load, method: str, request: Any, seconds: float) -> Sample:
-    return await etcd.call_natively(method, request, load.etcd_clients, load.outstanding // load.etcd_clients, seconds)
+    streams = load.outstanding // load.etcd_clients
+    return await etcd.call_natively(method, request, load.etcd_clients, streams, seconds, url=await load.url_in(etcd))
 
 
 def _callers(clients: list[Any], load: Load, operation: Operation) -> list[Callable[[], Awaitable[object]]]:
@@ -79,7 +85,7 @@ async def writes(pace: Pace) -> list[Row]:
 
     rows = []
     async with _on_both_logs() as clusters, etcd_cluster() as etcd:
-        for load in LOADS:
+        for load in (*LOADS, FORWARDED):
             contenders: dict[str, Run] = {
                 **_on_each(clusters, RAFTKIT, with_clients, load, lambda client: client.kv_put("k", VALUE)),
                 PYTHON: partial(with_aetcd, etcd, load, lambda client: client.put(b"k", VALUE)),
