@@ -147,6 +147,19 @@ async def test_a_burst_between_two_measurements_does_not_overrun_the_disk_and_de
         await leader.write(Put("more", 10 * value))
 
 
+async def test_a_half_written_snapshot_does_not_count_against_itself(disks):
+    async with memory_cluster(1, snapshots=disks.snapshots) as cluster:
+        raft = await cluster.leader()
+        await raft.kv_put("k", bytes(500_000))
+        raft.trigger().snapshot()
+        await asyncio.sleep(7)
+        free_bytes = (await raft.status()).space.free_bytes
+        for written_bytes, lost_bytes in (400_000, 0), (900_000, 900_000 - len(cluster.disk("n1").snapshot[1])):
+            disks.others["n1"] = raft._core.worker.builder.written_bytes = written_bytes
+            await asyncio.sleep(7)
+            assert (await raft.status()).space.free_bytes == free_bytes - lost_bytes
+
+
 async def test_a_snapshot_that_does_not_fit_is_not_begun(disks):
     async with memory_cluster(1, snapshots=disks.snapshots) as cluster:
         leader = await cluster.leader()

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from raftkit_core.config import Config, Never
 from raftkit_core.engine.engine import Engine
+from raftkit_core.kv.codec import BATCH_COMMANDS
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.runtime.write_limit import DISK_BYTES_PER_BYTE, NO_LIMIT, Limit
@@ -116,10 +117,11 @@ class SpaceMonitor:
         state_bytes, disk = await asyncio.gather(self._measure_state(), self._measure_disk())
         free_bytes, total_bytes, free_inodes, disk_error = disk
         reserve_bytes = min(config.disk_reserve_bytes, int((total_bytes or 0) * RESERVE_SHARE_MAX))
+        working_bytes = self._next_snapshot_bytes(state_bytes) + self._mass_delete_bytes(state_bytes)
         self.latest = Space(
             free_bytes=free_bytes,
             total_bytes=total_bytes,
-            needed_bytes=reserve_bytes and reserve_bytes + self._next_snapshot_bytes(state_bytes),
+            needed_bytes=reserve_bytes and reserve_bytes + working_bytes,
             state_bytes=state_bytes,
             quota_bytes=config.max_state_bytes or None,
             free_inodes=free_inodes,
@@ -151,10 +153,13 @@ class SpaceMonitor:
             self._disk = start_in_thread(fullest_disk, self._folders)
             self._disk.add_done_callback(forget)
             self._disk_asked_at = self._host.now()
+        # A running build has its room already, and ends by deleting the last snapshot.
+        returning_bytes = min(self._core.worker.builder.written_bytes or 0, self._snapshot_bytes)
         disk, latest = self._disk, self.latest
         await asyncio.wait([disk], timeout=MEASURE_SECONDS)
         if disk.done():
-            return Disk(*disk.result() or ())
+            found = Disk(*disk.result() or ())
+            return found if found.free_bytes is None else found._replace(free_bytes=found.free_bytes + returning_bytes)
         hangs = self._host.now() - self._disk_asked_at > HUNG_MEASURE_SECONDS
         error = "the measurement hangs" if hangs else latest.disk_error
         return Disk(latest.free_bytes, latest.total_bytes, latest.free_inodes, error)
@@ -181,6 +186,12 @@ class SpaceMonitor:
         if state_bytes is not None:
             return state_bytes
         return self._last_known_bytes + self._core.engine.state.log_sizes.after(self._snapshot_index)
+
+    def _mass_delete_bytes(self, state_bytes: int | None) -> int:
+        """Deletes are never refused, but ``sqlite-kv`` may write all that a batch frees to its write-ahead log."""
+        if not getattr(self._core.worker.machine, "_raftkit_overwrites_deleted", False):
+            return 0
+        return min(state_bytes or 0, BATCH_COMMANDS * self._core.config.max_entry_bytes)
 
     def note_deleted_snapshot(self, size_bytes: int) -> None:
         self._former_state_bytes = size_bytes

@@ -43,7 +43,8 @@ class UsesDisk:
 class Space(msgspec.Struct, frozen=True, kw_only=True):
     """The disk space and state size of one node in bytes; a field is None if its value is unknown.
 
-    ``needed_bytes`` must stay free: the configured reserve (``disk_reserve_bytes``) plus room for the next snapshot.
+    ``needed_bytes`` must stay free: the configured reserve (``disk_reserve_bytes``) plus room for the next snapshot,
+    and with ``sqlite-kv`` for a mass delete. ``free_bytes`` includes what a running build of a snapshot will give back.
     ``state_bytes`` is the size of the state machine's data, and ``quota_bytes`` its limit.
     """
 
