@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import json
+import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -254,7 +255,7 @@ def test_keys_are_read_at_an_earlier_revision(run) -> None:
 
 
 @pytest.mark.parametrize("refusal", [None, errors.Compacted("too old"), errors.LevelTooLow("an older node")])
-def test_an_export_is_of_one_revision_or_says_that_it_is_not(run, monkeypatch: pytest.MonkeyPatch, refusal) -> None:
+def test_an_export_is_of_one_revision_unless_it_is_stale(run, monkeypatch: pytest.MonkeyPatch, refusal) -> None:
     read_range = key_ranges.read_range
 
     async def read_and_change(client, query, consistency, revision=None):
@@ -270,13 +271,38 @@ def test_an_export_is_of_one_revision_or_says_that_it_is_not(run, monkeypatch: p
     run("kv", "put", "renewed", "1", "--ttl", "1h")
     monkeypatch.setattr(key_ranges, "read_range", read_and_change)
     monkeypatch.setattr(key_ranges, "MAX_KEYS_AT_ONCE", 1)
-    done = run("kv", "export")
+    done = run("kv", "export", *["--consistency=stale"] * (refusal is not None))
     lines = [json.loads(line) for line in done.stdout.splitlines()]
     assert [line["key"] for line in lines] == ["b", "renewed", *([] if refusal else ["z"])]
     assert lines[1] == {"key": "renewed", "value": "2", "ttl_ms": 7_200_000}
     assert ("not all of one moment" in done.stderr) == (refusal is not None)
     exact = run("kv", "list", "--revision", str(details(run, "a")["revision"]))
     assert (exact.exit_code == 0) == (refusal is None)
+    for words in ["list"], ["export"], ["export", "--output", "keys.jsonl"]:
+        fill(run, "z")
+        done = run("kv", *words)
+        if refusal is None:
+            assert done.exit_code == 0
+        else:
+            assert (done.exit_code, done.stdout, Path("keys.jsonl").exists()) == (8, "", False)
+            assert "--consistency stale" in " ".join(done.stderr.split())
+
+
+def test_an_export_is_read_before_its_reader_gets_a_line(run, monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    read_range, written = key_ranges.read_range, []
+
+    async def read_and_look(*arguments):
+        written.append(sys.stdout.buffer.tell())
+        return await read_range(*arguments)
+
+    fill(run, "a", "b", "c")
+    monkeypatch.setattr(key_ranges, "read_range", read_and_look)
+    monkeypatch.setattr(key_ranges, "MAX_KEYS_AT_ONCE", 1)
+    monkeypatch.setattr(key_transfer, "IN_MEMORY_BYTES", 1)
+    assert (run("kv", "export").stdout.count("\n"), set(written)) == (3, {0})
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "absent"))
+    assert "--output FILE" in " ".join(run("kv", "export").stderr.split())
+    assert run("kv", "export", "--output", "keys.jsonl").exit_code == 0
 
 
 def test_a_list_of_several_revisions_names_the_first(run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -294,7 +320,7 @@ def test_a_list_of_several_revisions_names_the_first(run, monkeypatch: pytest.Mo
     fill(run, "a", "b")
     monkeypatch.setattr(key_ranges, "read_range", read_and_change)
     monkeypatch.setattr(key_ranges, "MAX_KEYS_AT_ONCE", 1)
-    listed = json.loads(run("kv", "list", "--json").stdout)["data"]
+    listed = json.loads(run("kv", "list", "--json", "--consistency", "stale").stdout)["data"]
     assert listed["revision"] == revisions[0] < revisions[1]
 
 

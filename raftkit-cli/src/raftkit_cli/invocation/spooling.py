@@ -10,6 +10,7 @@ import tempfile
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from io import BufferedReader
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,11 @@ import click
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.output import is_terminal
+from raftkit_core.util.compression import compressor_of, gunzipped
 
-_GZIP = b"\x1f\x8b"
+_OURS = b"raftkit-"
+"""Every format of a backup begins so."""
+_START_BYTES = 4096
 _ON_DISK = "/var/tmp"
 """Many systems keep /tmp in memory."""
 
@@ -39,40 +43,41 @@ class _Copy(type(Path())):  # type: ignore[misc]  # Path itself can be subclasse
 def as_plain_file(name: str) -> Iterator[Path]:
     """Raises: CliError, UsageError."""
     is_stream = name == "-" or (os.path.exists(name) and not os.path.isfile(name))
-    if not is_stream and not _is_compressed(name):
+    if not is_stream and not _is_gzip(name):
         yield Path(name)
         return
     if name == "-" and is_terminal(sys.stdin):
         raise click.UsageError("- reads the backup from standard input, which needs a pipe or a file")
     shown = "standard input" if name == "-" else name
-    parent = os.environ.get("TMPDIR") or (_ON_DISK if os.access(_ON_DISK, os.W_OK) else tempfile.gettempdir())
+    parent = temporary_folder()
     with ExitStack() as stack:
         try:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkit-", dir=parent))
-            if is_stream:
-                name = _copy(click.open_file(name, "rb"), os.path.join(folder, "received"))
-                if not os.path.getsize(name):
+            copy = _Copy(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkit-", dir=parent)), "backup")
+            given: Any = stack.enter_context(click.open_file(name, "rb"))
+            stack.callback((source := BufferedReader(given)).detach)  # standard input stays open
+            with open(copy, "wb") as target:
+                unpacked = gunzipped(source)
+                if not (start := unpacked.read(_START_BYTES)):
                     raise CliError("STORAGE_CORRUPT", f"{shown} is empty", hint="check the command that writes into it")
-            if _is_compressed(name):
-                name = _copy(gzip.GzipFile(name), os.path.join(folder, "unpacked"))
+                target.write(start)
+                if start.startswith(_OURS):  # of any other file, that is enough for the command to say what it is
+                    shutil.copyfileobj(unpacked, target)
         except (gzip.BadGzipFile, zlib.error, EOFError) as error:
             message = f"{shown} is cut off or damaged: {error}"
             raise CliError("STORAGE_CORRUPT", message, hint="copy it again, or take another backup") from error
         except OSError as error:
             message = f"cannot copy {shown} to {parent}: {error.strerror or error}; nothing was changed"
             raise CliError("STORAGE", message, hint="set TMPDIR to a folder with room for the backup") from error
-        copy = _Copy(name)
         copy.given = shown
         yield copy
 
 
-def _is_compressed(name: str) -> bool:
+def temporary_folder() -> str:
+    """The folder for large temporary files."""
+    return os.environ.get("TMPDIR") or (_ON_DISK if os.access(_ON_DISK, os.W_OK) else tempfile.gettempdir())
+
+
+def _is_gzip(name: str) -> bool:
     with suppress(OSError), open(name, "rb") as file:  # the command itself reports a file that it cannot read
-        return file.read(len(_GZIP)) == _GZIP
+        return compressor_of(file.peek()) == "gzip"
     return False
-
-
-def _copy(source: Any, target: str) -> str:
-    with source, open(target, "wb") as file:
-        shutil.copyfileobj(source, file)
-    return target

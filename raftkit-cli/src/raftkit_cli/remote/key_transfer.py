@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import struct
+import sys
 import tempfile
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,6 +19,7 @@ import msgspec
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import Output, is_terminal
+from raftkit_cli.invocation.spooling import temporary_folder
 from raftkit_cli.node.offline import Meter, check_free
 from raftkit_cli.remote.key_files import BadItem, Item, line_of
 from raftkit_cli.remote.key_ranges import (
@@ -40,11 +42,11 @@ from raftkit_core.errors import (
     PreconditionFailed,
     RequestTooLarge,
 )
-from raftkit_core.offline.archive import rename_without_overwriting
+from raftkit_core.offline.archive import rename_without_overwriting, sync_backup_folder
 from raftkit_core.offline.store import Progress
 from raftkit_core.types.keys import KeyRecord, Range
 from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KeyValue, Put
-from raftkit_core.util.durable_files import sync_file, sync_folder
+from raftkit_core.util.durable_files import sync_file
 
 WRITERS = 16
 """The number of concurrent requests of an import."""
@@ -58,6 +60,8 @@ LEASE_ATTEMPTS = 20
 """How often an export tries to read both a key and its lease."""
 LEASE_READERS = 16
 """The number of concurrent requests of an export for single leases."""
+IN_MEMORY_BYTES = 8 * 1024 * 1024
+"""A longer export to standard output needs a temporary file."""
 
 _LENGTH = struct.Struct(">I")
 
@@ -77,9 +81,25 @@ def new_file(path: Path) -> Iterator[IO[bytes]]:
             sync_file(descriptor)
         check_free(path)  # it may have appeared meanwhile
         rename_without_overwriting(Path(name), path)
-        sync_folder(path.parent)
+        sync_backup_folder(path.parent)
     finally:
         Path(name).unlink(missing_ok=True)
+
+
+@contextmanager
+def standard_output() -> Iterator[IO[bytes]]:
+    """Yield a file that goes to standard output if the block succeeds. So a slow reader does not delay the export,
+    until the node has forgotten its revision. Raises: CliError, OSError."""
+    with tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES, dir=(folder := temporary_folder())) as file:
+        try:
+            yield file
+        except OSError as error:
+            message = f"cannot write the keys to {folder}: {error.strerror or error}"
+            hint = "set TMPDIR to a folder with room for them, or give --output FILE"
+            raise CliError("STORAGE", message, hint=hint) from error
+        file.seek(0)
+        sys.stdout.buffer.writelines(map(_for_terminal, file) if is_terminal(sys.stdout) else file)
+        sys.stdout.buffer.flush()
 
 
 def _for_terminal(line: bytes) -> bytes:
@@ -99,7 +119,7 @@ async def export_keys(
     known = LeaseTtls(client, consistency)
     async for page in pages(client, keys, consistency, records=total is not None):
         lines = await _lines_of(client, page.items, consistency, known)
-        file.writelines(map(_for_terminal, lines) if is_terminal(file) else lines)
+        file.writelines(lines)
         done += len(lines)
         revisions.add(page.revision)
         meter(Progress("keys exported", done, total or 0))

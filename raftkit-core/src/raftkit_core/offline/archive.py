@@ -31,6 +31,7 @@ from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.log_id import next_index
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.compression import compressor_of
 from raftkit_core.util.durable_files import open_file, sync_file, sync_folder
 from raftkit_core.util.shell_words import shell_word
 
@@ -44,7 +45,6 @@ HEADER_SECTION, ENTRIES_SECTION, SNAPSHOT_SECTION, END_SECTION = b"H", b"L", b"B
 _FRAME = struct.Struct(">cII")
 _CHECKED = struct.Struct(">cI")
 _BACKUP_ORDER = {HEADER_SECTION: 0, ENTRIES_SECTION: 1, SNAPSHOT_SECTION: 2, END_SECTION: 3}
-_COMPRESSORS = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ\0": "xz", b"BZh": "bzip2"}
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +75,15 @@ def rename_without_overwriting(source: Path, target: Path) -> None:
         # The disk has no hard links, like many removable ones: create the name, then replace that empty file.
         os.close(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         source.replace(target)
+
+
+def sync_backup_folder(folder: Path) -> None:
+    """As ``sync_folder``, but accept a file system that cannot sync a folder, as some network shares cannot."""
+    try:
+        sync_folder(folder)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
 
 
 class NewFile:
@@ -130,7 +139,7 @@ class NewFile:
             sync_file(self._handle.fileno())
             self._handle.close()
             rename_without_overwriting(self._scratch, self.path)
-            sync_folder(self.path.parent)
+            sync_backup_folder(self.path.parent)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -267,10 +276,9 @@ def _decode(path: Path, payload: bytes, kind: type[T]) -> T:
 
 def refuse_compressed(path: Path, start: bytes, subject: Literal["backup", "snapshot"]) -> None:
     """Raises: StorageCorrupt if ``start``, the first bytes of the file, are those of a compressed file."""
-    for magic, program in _COMPRESSORS.items():
-        if start.startswith(magic):
-            hint = f"unpack it first: {program} -dc < {shell_word(path)} > unpacked.{subject}"
-            raise StorageCorrupt(f"{path}: it is compressed with {program}", subject=subject, verb="read", hint=hint)
+    if (program := compressor_of(start)) is not None:
+        hint = f"unpack it first: {program} -dc < {shell_word(path)} > unpacked.{subject}"
+        raise StorageCorrupt(f"{path}: it is compressed with {program}", subject=subject, verb="read", hint=hint)
 
 
 def _damaged(
