@@ -21,9 +21,11 @@ async def refuse_second_cluster(
     warn: Callable[[str], None],
     members: Mapping[str, Node] | None = None,
     former: Mapping[str, Node] | None = None,
+    *,
+    is_report: bool = False,
 ) -> None:
-    """Raise CliError if the peers in ``settings``, or the other ``members``, have a leader. Otherwise warn, unless each
-    of them is known to be stopped or empty.
+    """Raise CliError if one of the peers in ``settings``, or of the other ``members``, runs. Otherwise warn, unless
+    each of them is known to be stopped or empty. A report is refused only if they have a leader.
 
     ``former`` are the members of a backup. They are never asked, because a copy must not contact its original.
     """
@@ -32,7 +34,7 @@ async def refuse_second_cluster(
     known = {node.peer: node_id for node_id, node in named if node_id != own}
     unnamed = ", ".join(sorted((former or {}).keys() - {own, *known.values()}))
     advice = "" if settings.file is not None else "; if the node has a file of settings, give it: -c FILE"
-    if not known and all(seed == advertised(settings.network) for seed in settings.join):
+    if not known and not _joins_others(settings):
         others = f"the other nodes (the backup has {unnamed})" if unnamed else "any other nodes"
         warn(
             f"no peers were asked, because none is named for {own}; unless this is a separate copy, check that"
@@ -57,10 +59,15 @@ async def refuse_second_cluster(
             " node empty, and add it; to replace that cluster, stop all its nodes first, or give --force",
         )
     if running := ", ".join(sorted({each.node_id for each in members_in(answer)})):
-        warn(
-            f"peers of the old cluster still run, without a leader: {running}; stop them before you start {own},"
-            f" because they may regain a quorum: {_RISK}"
-        )
+        problem = f"peers of the old cluster still run, and may regain a quorum: {running}; {_RISK}"
+        if not is_report:
+            raise CliError(
+                "SPLIT",
+                UNCHANGED + problem,
+                hint="their memory may have the last copy of some writes, so save each: raftkit snapshot save FILE"
+                " --stale --node ID; then stop them, and repeat this command",
+            )
+        warn(f"{problem}, so stop them before you give --yes")
     doubts = [
         f"{known.get(address) or masked(address)}: {doubt}"
         for address, outcome in answer.outcomes.items()
@@ -72,6 +79,24 @@ async def refuse_second_cluster(
         doubts.append(f"{unnamed}: in the backup, but not in the settings of {own}")
     if doubts:
         warn_of_unasked("; ".join(doubts) + advice)
+
+
+def refuse_second_restore(settings: NodeSettings, members: Mapping[str, Node], former: Mapping[str, Node]) -> None:
+    """Raise CliError unless this is the one node on which a backup of the ``former`` members is restored. Stopped
+    nodes cannot tell each other, so it is the lowest id that all of them know."""
+    own = settings.node_id
+    first = min(settings.initial_cluster or members or (former if _joins_others(settings) else ()), default=own)
+    if own != first:
+        raise CliError(
+            "SPLIT",
+            f"{UNCHANGED}a backup is restored only on {first}, because each restore bootstraps a cluster of its own",
+            hint=f"restore it on {first}, start {own} empty, and add it; if there is no {first} any more, give --force"
+            " on ONE node",
+        )
+
+
+def _joins_others(settings: NodeSettings) -> bool:
+    return any(seed != advertised(settings.network) for seed in settings.join)
 
 
 def _doubt(outcome: AnnounceResponse | RaftError) -> str | None:
