@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import gzip
 import itertools
 import os
 import time
@@ -11,9 +12,11 @@ import pytest
 from msgspec.structs import replace
 
 from raftkit_cli.remote import backups, snapshot_source
-from raftkit_core.errors import Diverged, NetworkError, Unreachable
+from raftkit_core.errors import Diverged, NetworkError, Unreachable, WaitTimeout
+from raftkit_core.offline import archive
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.soundness import Vitals
+from raftkit_core.types.space import Space
 
 pytestmark = pytest.mark.slow
 
@@ -276,3 +279,54 @@ def test_the_start_command_after_a_restore_has_the_options_that_override_the_fil
     Path("node.toml").write_text('[node]\nid = "n7"\n')
     done = raftkit("snapshot", "restore", "state.snapshot", "-c", "node.toml", "--state-machine", "sqlite-kv", "--yes")
     assert "raftkit node run -c node.toml --state-machine sqlite-kv\n" in done.stderr
+
+
+@pytest.mark.parametrize("number", [errno.EINVAL, errno.EIO])
+def test_a_folder_need_not_support_syncs(raftkit, served, monkeypatch, number):
+    def sync_folder(folder):
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(archive, "sync_folder", sync_folder)
+    for _ in range(2):
+        save(raftkit, "--keep 1", code=0 if number == errno.EINVAL else 10)
+    assert len(names()) == (number == errno.EINVAL)
+
+
+def test_the_space_is_checked_once_before_the_trigger(raftkit, served, client_class, monkeypatch):
+    plain, plain_trigger, polls = served.status, client_class.trigger_snapshot, []
+
+    async def trigger(self, address=None):
+        await plain_trigger(self, address)
+        polls.append(0)
+
+    def status(node):
+        if polls:
+            polls.append(0)
+        space = Space(free_bytes=free_bytes - 20 * len(polls), needed_bytes=110, state_bytes=100)
+        return plain(node) if len(polls) > 3 else replace(plain(node), snapshot=None, space=space)
+
+    monkeypatch.setattr(client_class, "trigger_snapshot", trigger)
+    served.status, free_bytes = status, 99
+    assert (save(raftkit, "--node n1", code=8)["error"]["code"], polls) == ("NO_SPACE", [])
+    free_bytes = 110
+    save(raftkit, "--node n1 --wait 20s")
+
+
+def test_a_download_waits_for_a_build_that_another_trigger_has_begun(raftkit, served, client_class, monkeypatch):
+    plain, refusals = client_class.read_snapshot, [WaitTimeout("still building", reason="building")] * 2
+
+    def read_snapshot(self, address=None):
+        if refusals:
+            raise refusals.pop()
+        return plain(self, address)
+
+    monkeypatch.setattr(client_class, "read_snapshot", read_snapshot)
+    assert (save(raftkit, "--node n1")["data"]["node"], refusals) == ("n1", [])
+
+
+@pytest.mark.parametrize("source", ["wrong.gz", "-"])
+def test_a_wrong_compressed_file_is_refused_at_its_first_bytes(raftkit, source):
+    packed = gzip.compress(b"-- a dump of another database\n" * 100_000)[:-9]  # only a whole read finds the cut
+    Path("wrong.gz").write_bytes(packed)
+    done = raftkit("snapshot", "inspect", source, stdin=packed)
+    assert (done.exit_code, "cut off" in done.stderr, "-- a dump" in done.stderr) == (10, False, True), done.stderr

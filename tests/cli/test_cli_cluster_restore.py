@@ -2,11 +2,13 @@
 
 import asyncio
 import gzip
+import io
 import logging
 import os
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
+import aiohttp
 import pytest
 from adapter_matrix import SERVERS, every_adapter, on
 from grouped import opening
@@ -14,7 +16,8 @@ from guarded_nodes import Tokens, guarded_node
 from on_ports import command, on_ports, printed
 from restoring import refusal
 
-from raftkit_core.errors import AccessDenied, NoSpace
+from raftkit_core.admin.restore import Restore
+from raftkit_core.errors import AccessDenied, NoSpace, RaftError
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.keys import PutRecord
 from raftkit_http import Client, SyncClient
@@ -56,6 +59,21 @@ async def test_it_plans_saves_restores_and_can_be_undone(raftkit, tmp_path):
         assert (await has_later_write(cluster), undone["saved"], len(os.listdir())) == (True, None, 3)
 
 
+async def test_the_saved_file_has_every_write_that_is_replaced(raftkit, tmp_path):
+    async with on_ports(tmp_path) as cluster:
+        at, leader, acknowledged = await save_and_write_on(raftkit, cluster), await cluster.leader(), set()
+        restoring = asyncio.create_task(command(raftkit, "cluster", "restore", "old.snapshot", "--yes", at=at))
+        while not restoring.done():
+            with suppress(RaftError):
+                await leader.kv_put(key := f"order/{len(acknowledged)}", b"paid")
+                acknowledged.add(key)
+            await asyncio.sleep(0.001)
+        kept = {each.key for each in await leader.kv_list("order/", limit=10**6)}
+        await command(raftkit, "cluster", "restore", restoring.result()["saved"], "--yes", "--no-save", at=at)
+        saved = {each.key for each in await leader.kv_list("order/", limit=10**6)}
+        assert (bool(saved), acknowledged - kept - saved) == (True, set())
+
+
 async def test_it_reads_gzip_from_standard_input_and_names_both_clusters(raftkit, tmp_path_factory):
     async with on_ports(tmp_path_factory.mktemp("a"), 1) as lost, on_ports(tmp_path_factory.mktemp("b"), 1) as new:
         await save_and_write_on(raftkit, lost)
@@ -82,6 +100,7 @@ async def test_nothing_is_restored_if_the_present_state_cannot_be_saved(raftkit,
         error = await command(raftkit, "cluster", "restore", file, "--yes", at=at, code=8)
         assert (error["outcome"], "--no-save" in error["hint"]) == ("not_applied", True)
         assert await has_later_write(cluster)
+        assert not (await cluster.rafts["n1"].status()).commands_paused
         await command(raftkit, "cluster", "restore", file, "--yes", "--no-save", at=at)
         await cluster.has_all_keys("n1")
 
@@ -153,6 +172,24 @@ async def test_it_needs_the_role_admin_and_is_audited(tmp_path, caplog):
         (file := tmp_path / "backup").write_bytes(b"".join([chunk async for chunk in other.read_snapshot()]))
         with pytest.raises(AccessDenied):
             await other.admin.restore(file)
+        await admin.admin.restore(file, dry_run=True)
+        async with (restore := Restore(admin._send_restore_step, 60)).checked(file, None, ()) as plan:
+            await restore.pause()
+            await restore.run(plan)
         done = await admin.admin.restore(file)
-    assert "backup from 127.0.0.1: POST /v1/restore/upload 403" in caplog.messages
-    assert f"admin from 127.0.0.1: POST /v1/restore 200: restore at index {done.index}" in caplog.messages
+    assert [line for line in caplog.messages if "/v1/restore" in line] == [
+        "backup from 127.0.0.1: POST /v1/restore/upload 403",
+        "admin from 127.0.0.1: POST /v1/restore 200: no change",
+        "admin from 127.0.0.1: POST /v1/restore 200: pause commands",
+        f"admin from 127.0.0.1: POST /v1/restore 200: restore at index {plan.index}",
+        f"admin from 127.0.0.1: POST /v1/restore 200: restore at index {done.index}",
+    ]
+
+
+async def test_only_the_limit_of_a_command_names_max_entry_bytes(tmp_path):
+    async with on_ports(tmp_path, 1) as cluster, aiohttp.ClientSession(cluster.address("n1")) as session:
+        for path, is_command in ("/v1/restore/upload", False), ("/v1/restore", False), ("/v1/transaction", True):
+            headers = {"Content-Type": "application/json"}
+            async with session.post(path, data=io.BytesIO(bytes(3 * 2**20)), headers=headers) as response:
+                hint = (await response.json())["error"]["hint"]
+            assert (response.status, "max_entry_bytes" in hint) == (413, is_command)

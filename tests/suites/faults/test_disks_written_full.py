@@ -3,12 +3,14 @@
 import asyncio
 import contextlib
 import os
+import shutil
 import subprocess
 import sys
 
 import pytest
 
 from raftkit_core.errors import NoSpace
+from raftkit_core.types.kv import Delete, Put
 from raftkit_http import Client
 from suites.faults.trials import TrialCluster
 
@@ -62,9 +64,7 @@ async def caught_up(cluster):
         ("kv", 3000, 128),
         ("kv", 400_000, 128),
         ("sqlite-kv", 3000, 128),
-        # The manual asks for over 320 MiB. Debian's SQLite writes deleted pages to the -wal file, here 40 MB at once.
-        # That is more than the reserve of a disk of 128 MiB, where the slowest node stops.
-        ("sqlite-kv", 400_000, 384),
+        ("sqlite-kv", 400_000, 128),
     ],
 )
 async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disk_mib, disks, tmp_path):
@@ -103,3 +103,68 @@ async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disk_mib,
             async with Client([address], discover=False, timeout=30) as client:
                 found = await client.kv_list(limit=10**6, consistency="stale")
             assert {each.key: each.value for each in found if "/" in each.key} == kept | second
+
+
+async def raftkit(cluster, *words):
+    """Return the exit status of a command."""
+    line = sys.executable, "-m", "raftkit_cli", "-e", ",".join(cluster.addresses), *words
+    return await (await asyncio.create_subprocess_exec(*line, cwd=cluster.folder)).wait()
+
+
+@pytest.mark.parametrize("disk_mib", [256])
+@pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
+async def test_full_disks_are_backed_up_and_restored(machine, disks, tmp_path):
+    with TrialCluster(tmp_path, machine=machine, folders=disks, settings="") as cluster:
+        cluster.start()
+        await cluster.serving()
+        async with Client(cluster.addresses, timeout=30) as client:
+            await client.kv_put("k", b"old")
+            assert await raftkit(cluster, "snapshot", "save", "night") == 0
+            await client.kv_put("k", b"new")
+            junk = await write_full(client, "junk", 400_000)
+            for node_id in disks:
+                await client.kv_delete(junk.popitem()[0])  # so that no node has a current snapshot
+                assert await raftkit(cluster, "snapshot", "save", f"{node_id}.snapshot", "--node", node_id) == 0
+            assert await raftkit(cluster, "cluster", "restore", "night", "--yes") == 0
+            await caught_up(cluster)
+            assert ((await client.kv_get("k")).value, await client.kv_list("junk")) == (b"old", [])
+            assert await write_full(client, "later", 400_000)
+            cluster.check_alive()
+
+
+@pytest.mark.parametrize("disk_mib", [256])
+async def test_everything_is_deleted_at_once_beside_the_snapshot_of_a_backup(disks, tmp_path):
+    with TrialCluster(tmp_path, machine="sqlite-kv", folders=disks, settings="") as cluster:
+        cluster.start()
+        await cluster.serving()
+        async with Client(cluster.addresses, timeout=30) as client:
+            junk = list(await write_full(client, "junk", 1_000_000))
+            for node_id in disks:
+                assert await raftkit(cluster, "snapshot", "create", "--node", node_id) == 0
+            await client.kv_transaction([Delete(key) for key in junk])
+        await caught_up(cluster)
+
+
+@pytest.mark.parametrize("disk_mib", [512])
+async def test_the_least_room_that_a_restore_accepts_on_a_follower_is_enough(disks, tmp_path):
+    """Each of these values takes a page of twice its size."""
+    with TrialCluster(tmp_path, machine="sqlite-kv", folders=disks, settings="") as cluster:
+        cluster.start()
+        await cluster.serving()
+        async with Client(cluster.addresses, timeout=30) as client:
+            for start in range(0, 15_000, 500):
+                await client.write_many([Put(f"row/{start + each}", bytes(2100)) for each in range(500)])
+            assert await raftkit(cluster, "snapshot", "save", "night") == 0
+            await client.kv_put("later", b"")
+            follower = min(disks.keys() - {await cluster.leader()})
+            with (disks[follower].parent / "other-files").open("wb") as other:
+                size_bytes = shutil.disk_usage(disks[follower]).free - 60 * 2**20
+                os.posix_fallocate(other.fileno(), 0, size_bytes)
+                while True:
+                    try:
+                        await client.admin.restore(cluster.folder / "night")
+                        break
+                    except NoSpace:
+                        other.truncate(size_bytes := size_bytes - 10 * 2**20)
+                await caught_up(cluster)
+            assert await client.kv_get("later") is None

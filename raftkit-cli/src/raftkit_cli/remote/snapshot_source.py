@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.remote.member_address import MemberAddress
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.errors import Unreachable
+from raftkit_core.errors import Unreachable, WaitTimeout
 
 SNAPSHOT_POLL_SECONDS = 0.1
 TRIES = 24
@@ -25,6 +25,7 @@ class Source:
         self._member = member
         self._is_balanced = False
         """Whether other nodes have answered at the address too."""
+        self._deadline = 0.0
         self.status = status
         self.address = member.address
 
@@ -46,8 +47,19 @@ class Source:
 
     @asynccontextmanager
     async def reading(self) -> AsyncIterator[AsyncIterator[bytes]]:
-        async with self._member.client() as client, aclosing(client.read_snapshot(self.address)) as chunks:
+        async with aclosing(self._chunks()) as chunks:
             yield chunks
+
+    async def _chunks(self) -> AsyncGenerator[bytes, None]:
+        while True:
+            try:
+                async with self._member.client() as client, aclosing(client.read_snapshot(self.address)) as chunks:
+                    async for chunk in chunks:
+                        yield chunk
+                return
+            except WaitTimeout as error:  # a later trigger has begun another build
+                if error.reason != "building" or asyncio.get_running_loop().time() >= self._deadline:
+                    raise
 
     async def verify_snapshot(self) -> None:
         """Begin a download. The node first verifies its snapshot, and replaces it if it is damaged."""
@@ -59,16 +71,16 @@ class Source:
         goal, now = self.status.applied, asyncio.get_running_loop().time
         if goal is None:
             raise CliError("NOT_FOUND", f"{self.status.id} has applied nothing yet", hint="raftkit status")
-        deadline, asked_at = now() + wait_s, None
+        self._deadline = now() + wait_s
+        asked_at = None
         failures = self.status.snapshot_failures
         while self.status.snapshot is None or self.status.snapshot < goal:
-            space = self.status.space
-            if space.needed_bytes and space.free_bytes is not None and space.free_bytes < (space.state_bytes or 0):
-                raise CliError("NO_SPACE", f"{self.status.id} {space.describe_disk()}", hint="name another: --node ID")
+            if asked_at is None:  # later, the snapshot itself takes the space
+                self._check_space()
             if self.status.snapshot_failures > failures and self.status.snapshot_error is not None:
                 message = f"{self.status.id} cannot build a snapshot: {self.status.snapshot_error}"
                 raise CliError("STORAGE", message, hint="fix the cause; the node keeps running, and tries again")
-            if now() >= deadline:
+            if now() >= self._deadline:
                 message = f"{self.status.id} wrote no snapshot within {wait_s:.3g} s"
                 raise CliError("TIMEOUT", message, hint="raftkit status")
             if asked_at is None or (self._is_balanced and now() - asked_at > TRIGGER_SECONDS):
@@ -77,3 +89,8 @@ class Source:
                         await client.trigger_snapshot(self.address)
                 asked_at = now()
             await self.refresh()
+
+    def _check_space(self) -> None:
+        space = self.status.space
+        if space.needed_bytes and space.free_bytes is not None and space.free_bytes < (space.state_bytes or 0):
+            raise CliError("NO_SPACE", f"{self.status.id} {space.describe_disk()}", hint="name another: --node ID")

@@ -82,10 +82,7 @@ async def read_body(request: web.Request, limit_bytes: int, arriving: Callable[[
 
 
 def _too_large(limit_bytes: int) -> RequestTooLarge:
-    return RequestTooLarge(
-        f"the body is larger than the {limit_bytes} bytes this route takes",
-        hint="send less, or raise max_entry_bytes, from which this limit follows, under [raft] in the nodes' file",
-    )
+    return RequestTooLarge(f"the body is larger than the {limit_bytes} bytes this route takes", hint="send less")
 
 
 def require_type(request: web.Request, *allowed: str) -> str:

@@ -15,6 +15,8 @@ from raftkit_http.routes.declare import Routes
 
 CLIENT_READ_TIMEOUT = 60.0
 """Seconds in which a client must read a chunk."""
+BUILD_WAIT_SECONDS = 50.0
+"""Clients and proxies commonly give up after 60 s without a response."""
 
 route = Routes()
 
@@ -26,13 +28,15 @@ route = Routes()
     "The bytes of this node's snapshot",
     long_lived=True,
     media="application/octet-stream",
-    about="The container raftkit-snapshot/1, with its sha256 in Raftkit-Snapshot-Sha256. 404 before there is one.",
+    about="The container raftkit-snapshot/1, with its sha256 in Raftkit-Snapshot-Sha256. 404 before there is one."
+    " It waits for the snapshot of the last POST: 504 after 50 s, and 500 once if that has failed.",
 )
 async def get_snapshot(call: Call) -> web.StreamResponse:
     """Stream the snapshot. Its digest is sent in a header, so that the client can check that the stream is complete."""
     call.require_slot()
     if call.api.closing:
         raise call.api.stop_error()
+    await call.api.requested_snapshot.wait(BUILD_WAIT_SECONDS)
     call.raft.check_readable()
     source = await call.raft.get_snapshot()
     if source is None:
