@@ -87,6 +87,7 @@ async def has_forgotten(machine):
 async def test_the_replaced_data_is_overwritten_in_steps(tmp_path, wal_sizes, then):
     async with filled(tmp_path) as machine:
         await restore(machine)
+        assert await machine.measure_state_bytes() < 100_000
         if then == "write":
             await apply(machine, batch_of(1001, [Put("later", b"")]))
         elif then == "restart":
@@ -106,7 +107,7 @@ async def test_a_long_reader_postpones_that(tmp_path, wal_sizes):
         view = machine.snapshot()
         await restore(machine)
         await restore(machine, 2000)
-        assert await tables_of(machine) == 3
+        assert (await tables_of(machine), await machine.measure_state_bytes() < 100_000) == (3, True)
         assert b"".join([chunk async for chunk in view]).count(SECRET) == 96 * 8192
         assert await has_forgotten(machine)
         assert max(wal_sizes) < 1.5 * MIB
