@@ -36,7 +36,7 @@ async def get_snapshot(call: Call) -> web.StreamResponse:
     call.require_slot()
     if call.api.closing:
         raise call.api.stop_error()
-    await call.api.requested_snapshot.wait(BUILD_WAIT_SECONDS)
+    await call.api._requested_snapshot.wait(BUILD_WAIT_SECONDS)
     call.raft.check_readable()
     source = await call.raft.get_snapshot()
     if source is None:
