@@ -127,7 +127,7 @@ def test_a_state_that_a_majority_found_wrong_is_saved_only_for_inspection(raftki
 def test_a_node_that_withholds_its_wrong_state_is_not_made_to_build_a_snapshot(
     raftkit, served, client_class, monkeypatch
 ):
-    async def read_snapshot(self, address):
+    async def read_snapshot(self, address, outvoted=False):
         raise Diverged("it does not answer from that state")
         yield
 

@@ -11,6 +11,7 @@ from raftkit_core.errors import Compacted, Diverged, RaftError, Stopped
 from raftkit_core.node.raft import Raft
 from raftkit_core.services import query_watch
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
+from raftkit_core.types.divergence import DIGEST, Divergence
 from raftkit_core.types.kv import Delete, Get, KvEvent, Put
 
 pytestmark = pytest.mark.virtual_time
@@ -130,7 +131,7 @@ async def test_a_watch_of_quiet_keys_ends_when_its_node_stops_serving_its_state(
         raft = await cluster.leader()
         watching = asyncio.ensure_future(collect(raft, [], "quiet/"))
         await asyncio.sleep(0.01)
-        raft._core.set_isolated("its state differs")
+        raft._core.set_isolated(Divergence("n1", DIGEST, 0, 0))
         assert isinstance(await asyncio.wait_for(watching, 0.01), Diverged)
 
 

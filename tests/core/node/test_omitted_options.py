@@ -14,7 +14,7 @@ from live_folders import copy_folder
 
 from raftkit_cli.main import cli
 from raftkit_core import Node, Replicated, command, open_raft
-from raftkit_core.errors import ConfigError, StorageCorrupt, UnknownScheme
+from raftkit_core.errors import ConfigError, Diverged, StorageCorrupt, UnknownScheme
 from raftkit_core.testing import rehearse
 
 pytestmark = pytest.mark.slow
@@ -129,7 +129,8 @@ async def test_a_replay_that_differs_names_run_on(tmp_path, caplog):
         await Everywhere(raft).add()
         copy_folder(tmp_path / "n1", tmp_path / "crashed")
     async with opened(tmp_path / "crashed", state_machine=Everywhere) as raft:
-        await Everywhere(raft).add()
+        with pytest.raises(Diverged):
+            await Everywhere(raft).add()
     assert [line for line in caplog.messages if "is unchanged" in line and 'run_on="leader"' in line]
 
 

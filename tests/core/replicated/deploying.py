@@ -1,14 +1,16 @@
 """Steps of a deploy on simulated nodes."""
 
 import asyncio
+from contextlib import suppress
 
-from raftkit_core.errors import LevelMismatch
+from raftkit_core.errors import Diverged, LevelMismatch
 from raftkit_core.offline.deploy import check_deploy
 from raftkit_core.replicated.machine import machine_type
 
 
 async def snapshot(raft):
-    await raft.read(lambda machine: None)
+    with suppress(Diverged):
+        await raft.read(lambda machine: None)
     await asyncio.sleep(0.1)
     index = raft.metrics().value.last_applied.index
     raft.trigger().snapshot()

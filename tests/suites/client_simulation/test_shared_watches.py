@@ -17,6 +17,7 @@ from seeding import seeds
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.kv.watch import KvWatch
+from raftkit_core.types.divergence import DIGEST, Divergence
 from raftkit_core.types.keys import DeleteRange, KeyRange
 from raftkit_core.types.kv import Put
 from raftkit_core.types.security import Security
@@ -238,7 +239,7 @@ def test_idle_streams_send_their_progress_on_time_without_waking_a_task(tmp_path
     [
         (lambda served: revoke_token(served.file, "revoked"), "ACCESS_DENIED"),
         (lambda served: served.file.write_text(served.file.read_text().replace("=a ", "=b ")), "ACCESS_DENIED"),
-        (lambda served: setattr(served.raft._core, "isolated", "its state differs"), "DIVERGED"),
+        (lambda served: setattr(served.raft._core, "isolated", Divergence("n1", DIGEST, 0, 0)), "DIVERGED"),
         (lambda served: setattr(served.raft._core.contact, "check", out_of_contact), "NO_QUORUM"),
         (lambda served: new_token(served.file, "another", "read"), None),
     ],

@@ -23,7 +23,7 @@ from raftkit_cli.remote.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import ClusterStatus, split_sentence
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.errors import AccessDenied, Diverged, NotFound, RaftError, StorageError, Unreachable
+from raftkit_core.errors import AccessDenied, BadRequest, Diverged, NotFound, RaftError, StorageError, Unreachable
 from raftkit_core.offline.seed import SavedSnapshot, SnapshotCheck
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import index_of
@@ -161,9 +161,13 @@ class Backup:
         node = status.id
         cluster.answers[node] = cluster.answers.get(node) or status
         alarm = next((each for each in cluster.diverged if each.node == node), None)
-        if _is_wrong(cluster, node) and not (self.is_stale and self.node == node):
-            raise CliError("DIVERGED", str(alarm), hint=f"reach another node; {_how_to_inspect(node)}")
+        if _is_wrong(cluster, node) and not self._insists_on(node):
+            hint = f"reach another node; to inspect this state: {_inspection(node)}"
+            raise CliError("DIVERGED", str(alarm), hint=hint)
         return alarm
+
+    def _insists_on(self, node: str) -> bool:
+        return self.is_stale and self.node == node
 
     async def _prepare(self, cluster: ClusterStatus, node: str, deadline: float) -> Source:
         source = await self.locate(cluster, node)
@@ -177,11 +181,16 @@ class Backup:
     async def _check_gives_state(self, source: Source) -> None:
         """Fail before a node builds a snapshot that it would not hand out. Once a wrong state is in a snapshot, a
         restart with fixed code no longer corrects it."""
+        node = source.status.id
         try:
             with suppress(NotFound):
                 await source.verify_snapshot()
-        except Diverged as error:
-            raise CliError("DIVERGED", error.message, hint=_how_to_inspect(source.status.id)) from None
+        except (Diverged, BadRequest) as error:  # 0.1.23 refuses the request for an outvoted state
+            if source.is_outvoted or not self._insists_on(node):
+                hint = f'to inspect this state, run {node} with on_divergence = "alarm", then: {_inspection(node)}'
+                raise CliError("DIVERGED", f"{node} withholds its state: {error.message}", hint=hint) from None
+            source.is_outvoted = True
+            await self._check_gives_state(source)
 
     async def _catch_up(self, source: Source, leader: NodeStatus | None) -> None:
         """Wait until the node has applied the log of ``leader``, which has every acknowledged write."""
@@ -284,11 +293,8 @@ def _is_wrong(cluster: ClusterStatus, node: str) -> bool:
     return any(flaw.kind == "diverged" for flaw in cluster.flaws(node))
 
 
-def _how_to_inspect(node: str) -> str:
-    return (
-        f'to inspect this state, run {node} with on_divergence = "alarm", then:'
-        f" raftkit snapshot save FILE --stale --node {node}"
-    )
+def _inspection(node: str) -> str:
+    return f"raftkit snapshot save FILE --stale --node {node}"
 
 
 def _outdated(problem: str) -> CliError:

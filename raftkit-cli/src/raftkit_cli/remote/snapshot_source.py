@@ -26,6 +26,8 @@ class Source:
         self._is_balanced = False
         """Whether other nodes have answered at the address too."""
         self._deadline = 0.0
+        self.is_outvoted = False
+        """Whether to ask for the state although a majority has found it wrong."""
         self.status = status
         self.address = member.address
 
@@ -51,9 +53,13 @@ class Source:
             yield chunks
 
     async def _chunks(self) -> AsyncGenerator[bytes, None]:
+        options = {"outvoted": True} if self.is_outvoted else {}  # a plugin's client may lack the parameter
         while True:
             try:
-                async with self._member.client() as client, aclosing(client.read_snapshot(self.address)) as chunks:
+                async with (
+                    self._member.client() as client,
+                    aclosing(client.read_snapshot(self.address, **options)) as chunks,
+                ):
                     async for chunk in chunks:
                         yield chunk
                 return

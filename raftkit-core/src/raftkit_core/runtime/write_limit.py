@@ -1,4 +1,5 @@
-"""Refuses writes before they enter the log, if the cluster has no space for them or its commands are paused.
+"""Refuses writes before they enter the log, if the cluster has no space for them, its commands are paused, or the
+leader's state differs.
 
 A node that cannot write stops, and disks of equal size fill up at the same time, which would stop the whole cluster. So
 the leader appends only as many bytes as a quorum has reported space for. Commands that free space are always accepted,
@@ -61,6 +62,8 @@ class WriteLimit:
         self._half_way = inf
         self._on_half_way: Callable[[], None] = lambda: None
         self.pause: Callable[[], RaftError] | None = None
+        self.isolation: Callable[[], RaftError] | None = None
+        """The error of a node that does not serve its state. It could not give the result of a command."""
         self._quotas: list[Quota] = []
 
     def on_half_way(self, callback: Callable[[], None]) -> None:
@@ -131,12 +134,14 @@ class WriteLimit:
         for quota in self._quotas:
             if quota.is_used_up():
                 return False
-        return self.pause is None and self._state.log_sizes.total + size_bytes < self._half_way
+        return (
+            self.pause is None and self.isolation is None and self._state.log_sizes.total + size_bytes < self._half_way
+        )
 
     def bars(self, payload: bytes) -> RaftError | None:
-        """The error of a pause or a quota that keeps ``payload`` out of the log, whatever its size."""
-        if self.pause is not None:
-            return None if self._new_command(payload) is None else self.pause()
+        """The error of a pause, a divergence or a quota that keeps ``payload`` out of the log, whatever its size."""
+        if (error := self.pause or self.isolation) is not None:
+            return None if self._new_command(payload) is None else error()
         for quota in self._quotas:
             if quota.is_used_up() and self._needs(quota, payload):
                 return quota.error()

@@ -56,7 +56,7 @@ async def download(
 
     async with await Attempt(endpoints, timeout, only=only).run(send) as response:
         async for chunk in _checked(
-            response, str(response.url.origin()), "snapshot" if path == SNAPSHOT_ROUTE else "export"
+            response, str(response.url.origin()), "snapshot" if path.startswith(SNAPSHOT_ROUTE) else "export"
         ):
             yield chunk
 

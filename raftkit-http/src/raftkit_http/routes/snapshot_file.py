@@ -9,6 +9,7 @@ from contextlib import aclosing
 from aiohttp import web
 
 from raftkit_core.errors import NotFound
+from raftkit_core.node.server_access import check_gives_snapshot
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.sending import wants_body
 from raftkit_http.routes.declare import Routes
@@ -27,9 +28,11 @@ route = Routes()
     "backup",
     "The bytes of this node's snapshot",
     long_lived=True,
+    query=("outvoted",),
     media="application/octet-stream",
     about="The container raftkit-snapshot/1, with its sha256 in Raftkit-Snapshot-Sha256. 404 before there is one."
-    " It waits for the snapshot of the last POST: 504 after 50 s, and 500 once if that has failed.",
+    " It waits for the snapshot of the last POST: 504 after 50 s, and 500 once if that has failed."
+    " A node whose state a majority has found wrong gives it only with outvoted=true.",
 )
 async def get_snapshot(call: Call) -> web.StreamResponse:
     """Stream the snapshot. Its digest is sent in a header, so that the client can check that the stream is complete."""
@@ -37,7 +40,7 @@ async def get_snapshot(call: Call) -> web.StreamResponse:
     if call.api.closing:
         raise call.api.stop_error()
     await call.api._requested_snapshot.wait(BUILD_WAIT_SECONDS)
-    call.raft.check_readable()
+    check_gives_snapshot(call.raft, even_if_outvoted=call.query.flag("outvoted"))
     source = await call.raft.get_snapshot()
     if source is None:
         raise NotFound(f"{call.raft.id} has no snapshot yet", hint="let it write one: raftkit snapshot create")

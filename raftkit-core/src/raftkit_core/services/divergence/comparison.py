@@ -28,7 +28,7 @@ from raftkit_core.system.machine import FOUND_WRONG_LEVEL, SYSTEM_MACHINE, syste
 from raftkit_core.types.divergence import DIGEST, OUTCOMES, UNEQUAL_START_ADVICE, Divergence, describe_unequal_start
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import CompareState, StateReport
-from raftkit_core.types.soundness import flaws
+from raftkit_core.types.soundness import flaws, has_other_replay
 from raftkit_core.util.timeouts import in_step
 
 log = logging.getLogger("raftkit.runtime")
@@ -76,7 +76,7 @@ class Comparison:
         own = self._member.vitals()
         if node == self._id:
             return Finding(own, agrees=True)
-        wrong = self._member.found_wrong(node)
+        wrong = self._member.found_wrong(node) or (vitals.divergence if has_other_replay(vitals) else None)
         return Finding(replace(vitals, divergence=wrong, is_cluster_full=own.is_cluster_full), agrees)
 
     async def ask(self, node: NodeId, request: CompareState) -> StateReport | None:
@@ -246,7 +246,7 @@ class Comparison:
         transfer."""
         engine, named = self._core.engine, {each.node for each in self._member.alarms}
         for node in self._core.in_contact():
-            if node not in engine.effective.nodes or flaws(self.finding(node).vitals):
+            if node not in engine.effective.nodes or flaws(vitals := self.finding(node).vitals) or vitals.divergence:
                 continue  # a futile attempt would hold up all writes
             if engine.is_leader and engine.effective.is_voter(node) and node not in named:
                 with suppress(RaftError):

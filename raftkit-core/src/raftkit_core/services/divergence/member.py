@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
+from raftkit_core.errors import Stopped
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.services.damage.repair import Repair
@@ -25,7 +26,6 @@ from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.outcomes import run_on_advice
 from raftkit_core.types.divergence import (
     OTHER_LEVELS_ADVICE,
-    REPLAY,
     Divergence,
     describe_other_levels,
     one_for_each_node,
@@ -97,6 +97,14 @@ class Member:
         """Held while the state machine computes a hash of its whole state, so that only one is computed at a time."""
         host.handle(CompareState, self.report, StateReport)
         host.run(partial(self._follow_alarms, host), "alarms")
+        host.run(self._follow_replay, "replay-alarm")
+
+    async def _follow_replay(self) -> None:
+        """Act before the first reads after a start."""
+        if (replay := self._core.worker.replay_check) is not None:
+            with suppress(Stopped):
+                await self._core.worker.wait_applied(replay.receipted)
+                self.act_on_alarms()
 
     async def _follow_alarms(self, host: ServiceHost) -> None:
         """An alarm also begins or ends without a message: with a replay, a change of the members, or a snapshot."""
@@ -151,7 +159,7 @@ class Member:
             is_stalled=core.contact.catch_up.is_stalled(now),
             waits_for_skip=core.worker.held_index is not None,
             is_behind=core.contact.catch_up.is_behind(now),
-            divergence=self.found_wrong(self._id),
+            divergence=self.found_wrong(self._id) or core.isolated,
             space=self._space.latest,
             is_cluster_full=core.write_limit.refusal is not None if engine.is_leader else self._is_cluster_full,
             applies_slowly=core.contact.catch_up.applies_slowly(now),
@@ -235,11 +243,12 @@ class Member:
     def act_on_alarms(self) -> None:
         """Stop or resume answering from this node's state, and announce the alarms that have begun or ended."""
         core, worker = self._core, self._core.worker
-        own = one_for_each_node(each for each in self.alarms if each.node == self._id and each.check != REPLAY)
+        own = [each for each in self.alarms if each.node == self._id]
         outvoted = [each for each in own if each.is_minority]
-        is_trusted = worker.machine.name == KV_MACHINE or isinstance(worker.machine, ClassMachine)
-        reasons = {"auto": outvoted * is_trusted, "alarm": [], "isolate": own}[core.config.on_divergence]
-        core.set_isolated(reasons[0] if reasons else None)
+        # Equal states of a custom machine may have different digests, and that must not stop a whole cluster.
+        is_exact = worker.machine.name == KV_MACHINE or isinstance(worker.machine, ClassMachine)
+        reasons = {"auto": own if is_exact else outvoted, "alarm": [], "isolate": own}[core.config.on_divergence]
+        core.set_isolated(next(iter(one_for_each_node(reasons)), None))
         if worker.replay_check is not None:
             worker.replay_check.set_outvoted(bool(outvoted))
         self._announce()
