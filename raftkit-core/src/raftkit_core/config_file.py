@@ -4,7 +4,7 @@
 
     [node]           id = "n1"  cluster = "demo"  group = "east"  data_dir = "data/n1"
                      join = ["https://db:7401"]  tags = { zone = "b" }  services = ["presence"]
-                     rejoin_after_damage = true
+                     rejoin_after_damage = true  retry_writes = true
     [storage]        url = "sqlite:n1.db"  snapshots = "file:snapshots"
     [network]        url = "http://0.0.0.0:7401?advertise=https://n1:7401"
     [state_machine]  name = "kv"
@@ -76,6 +76,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     services: list[str] = []
     group: str | None = None
     rejoin_after_damage: bool | None = None
+    retry_writes: bool = False
 
     def config(self, overrides: Mapping[str, Any] | None = None) -> Config:
         """Build the ``Config`` from the section ``[raft]`` and the two keys of ``[node]`` that it has.
@@ -113,6 +114,7 @@ class _NodeSection(msgspec.Struct, frozen=True):
     tags: dict[str, str] = {}
     services: list[str] = []
     rejoin_after_damage: bool | None = None
+    retry_writes: bool = False
 
 
 NODE_KEYS_OF_CONFIG = ("cluster", "rejoin_after_damage")
@@ -304,6 +306,7 @@ class _Reader:
             tags=node.tags,
             services=node.services,
             rejoin_after_damage=node.rejoin_after_damage,
+            retry_writes=node.retry_writes,
         )
 
     def _check_names(self) -> None:
