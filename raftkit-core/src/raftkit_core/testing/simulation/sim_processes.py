@@ -240,7 +240,7 @@ class SimProcesses:
             or (isinstance(error, StorageError) and disk.failed)
             or (isinstance(error, StorageCorrupt | StoreLostWrites) and disk.rotten)
             or isinstance(error, Stopped)
-            or (isinstance(error, LevelMismatch) and self.sim.oracle.levels.is_behind(life.node))
+            or (isinstance(error, LevelMismatch) and self.sim.oracle.levels.is_behind(life.node, disk))
             or (isinstance(error, NeedsRejoin) and life.node in self.sim.wiped)
             or (isinstance(error, StoreInUse | LogReversion) and copy_of(member_of(life.node)) in self.sim.disks)
         ):
