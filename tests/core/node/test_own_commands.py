@@ -105,9 +105,11 @@ class Echo(SimpleStateMachine):
 
     def __init__(self):
         self.commands, self.queries = [], []
+        self.applied = 0
 
     def apply(self, command):
         self.commands.append(command)
+        self.applied += 1
         return command
 
     def query(self, query):
@@ -115,7 +117,7 @@ class Echo(SimpleStateMachine):
         return query
 
     def get_state(self):
-        return len(self.commands)
+        return self.applied  # the tests take from the lists, on one node only
 
     def set_state(self, state):
         raise NotImplementedError  # these tests restore no snapshot

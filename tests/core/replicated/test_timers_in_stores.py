@@ -47,7 +47,7 @@ async def test_a_restored_cluster_has_the_timers_of_the_backup_and_gives_no_id_a
     await storage(tmp_path / "old", "backup", tmp_path / "backup")
     async with running(tmp_path / "old") as app:
         given = await app.ids(1000)
-    await storage(tmp_path / "new", "restore", tmp_path / "backup")
+    await storage(tmp_path / "new", "restore", tmp_path / "backup", "--storage", "sqlite:raft.db")
     await raftkit("recover", f"n1={tmp_path / 'new'}")
     async with running(tmp_path / "new") as app:
         assert await app.due("later") == due_ms

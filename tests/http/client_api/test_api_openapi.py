@@ -38,6 +38,7 @@ VALUES = {
     "if_revision": "1",
     "from_revision": "1",
     "digest": "1",
+    "outvoted": "true",
     "events_after": "n1:3",
     "wait_ms": "10",
     "ttl_ms": "1000",

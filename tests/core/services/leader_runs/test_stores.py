@@ -70,7 +70,8 @@ async def test_a_restored_backup_runs_under_a_later_release(tmp_path, config):
     async with running(tmp_path / "old", Till, config=config) as raft:
         first = await Till(raft).issue()
     await raftkit("storage", "backup", tmp_path / "backup", "--id", "n1", "--data-dir", tmp_path / "old", *machine)
-    await raftkit("storage", "restore", tmp_path / "backup", "--id", "n1", "--data-dir", tmp_path / "new", *machine)
+    new = "--id", "n1", "--data-dir", tmp_path / "new", "--storage", "sqlite:raft.db"
+    await raftkit("storage", "restore", tmp_path / "backup", *new, *machine)
     await raftkit("recover", f"n1={tmp_path / 'new'}", *machine)
     async with running(tmp_path / "new", Edited) as raft:
         await Edited(raft).issue()
