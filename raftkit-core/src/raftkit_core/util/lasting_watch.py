@@ -53,6 +53,11 @@ class LastingWatch(AsyncGenerator[T, None]):
                 self._ready.extend(reading.result())
         return self._ready.popleft()
 
+    def rest_of_batch(self) -> deque[T]:
+        """Remove and return the items that need no waiting."""
+        ready, self._ready = self._ready, deque()
+        return ready
+
     async def athrow(self, *error: Any) -> T:
         await self.aclose()
         raise error[0]
