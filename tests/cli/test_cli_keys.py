@@ -20,6 +20,7 @@ from raftkit_cli.remote import key_files, key_ranges, key_transfer
 from raftkit_core import Config, errors
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE
 from raftkit_core.types.kv import Delete, Put
+from raftkit_http.client import pipeline
 
 pytestmark = pytest.mark.slow
 
@@ -336,6 +337,22 @@ def test_both_formats_are_read_whatever_the_chunks_are(keys: dict[str, bytes], i
         patch.setattr(key_files, "CHUNK_CHARACTERS", chunk)
         for text in (document, lines):
             assert {item.key: item.value for item in key_files.read_items(io.StringIO(text), empty_values=True)} == keys
+
+
+def test_keys_that_expire_are_imported_in_frames(run, monkeypatch) -> None:
+    frames, encode = [], pipeline.encode_frame
+    monkeypatch.setattr(pipeline, "encode_frame", lambda *given: frames.append(len(given[3])) or encode(*given))
+    lines = "".join(f'{{"key": "k{each}", "value": "{each}", "ttl_ms": {600_000 + each}}}\n' for each in range(300))
+    assert run("kv", "import", "-", stdin=lines).stdout == "ok  300 keys imported\n"
+    assert (sum(frames), max(frames) > 16) == (301, True)  # with the check of the largest key
+    assert sorted(map(json.loads, run("kv", "export").stdout.splitlines()), key=str) == sorted(
+        map(json.loads, lines.splitlines()), key=str
+    )
+
+
+def test_the_client_of_a_plugin_is_not_asked_to_pipeline(raftkit) -> None:
+    raftkit("kv", "import", "-", stdin='{"key": "a", "value": "b", "ttl_ms": 60000}')
+    assert [sorted(each) for each in raftkit.cluster.options] == [["timeout"]]
 
 
 def test_a_cluster_without_ranges_and_transactions_is_counted_exported_and_imported(raftkit) -> None:

@@ -48,9 +48,9 @@ from raftkit_core.types.keys import KeyRecord, Range
 from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KeyValue, Put
 from raftkit_core.util.durable_files import sync_file
 
-WRITERS = 16
-"""The number of concurrent requests of an import."""
-ROUND_KEYS = WRITERS * MAX_TRANSACTION_COMMANDS
+WRITERS = 256
+"""The number of concurrent requests of an import. Each key that expires needs one of its own."""
+ROUND_KEYS = 16 * MAX_TRANSACTION_COMMANDS
 ROUND_BYTES = 4 * 1024 * 1024
 """An import writes so many keys or bytes concurrently, and waits for all of them before it goes on."""
 TRANSACTION_BYTES = 256 * 1024
