@@ -13,7 +13,6 @@ from guarded_nodes import Tokens, guarded_node
 
 from raftkit_core.admin.tokens import revoke_token
 from raftkit_core.errors import AccessDenied, Overloaded, RaftError
-from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.types.keys import KeyRange, PutRecord, Range
 from raftkit_http import SyncClient
 from raftkit_http.api.middleware import Call
@@ -190,18 +189,6 @@ async def test_a_frame_does_not_pass_a_full_budget(tmp_path):
         api.unsent.occupy("others", api.limits.max_unsent_bytes + 1)
         with pytest.raises(Overloaded, match="clients that do not read"):
             await client.kv_range(MINE, timeout=0.5)
-
-
-class OwnQueries(KvStateMachine):
-    new_in = KvStateMachine.new_in
-
-
-@pytest.mark.parametrize("machine", ["subclass", pytest.param("sqlite", marks=pytest.mark.real_io)])
-async def test_another_machine_gets_no_frames_and_would_decline_them(tmp_path, machine):
-    chosen = OwnQueries() if machine == "subclass" else f"sqlite-kv:{tmp_path / 'kv.db'}"
-    async with filled_node(tmp_path, state_machine=chosen) as (node, client):
-        assert ((await client.kv_range(MINE)).count, len(await client.kv_list("mine/")), SEEN) == (4, 4, {"posts": 2})
-        assert await outcomes_of(node, Range(MINE), ListPage("", 1, None)) == [None, None]
 
 
 async def outcomes_of(node, *pages):

@@ -1,4 +1,4 @@
-"""*Pages* in a ``reads`` frame: ranges of keys, and the parts of a list of keys."""
+"""*Pages* in a ``reads`` frame: ranges of keys, the parts of a list of keys, and an ``If`` that reads single keys."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import msgspec
 from raftkit_core.errors import NetworkError
 from raftkit_core.kv.ranges import has_filters, is_in_key_order
 from raftkit_core.types.decoding import DECODE_ERRORS
-from raftkit_core.types.keys import Range, RangeResult
+from raftkit_core.types.keys import If, IfResult, Range, RangeResult
 from raftkit_core.types.kv import KeyValue
 from raftkit_core.types.text import as_text
 from raftkit_http.protocol.schema import MAX_LIST_KEYS, MAX_SAFE_INT, ListAnswer, QueryResult
 
-_RANGE_TAG, _LIST_TAG = map(msgspec.msgpack.encode, ("range", "list"))
+_RANGE_TAG, _LIST_TAG, _IF_TAG = map(msgspec.msgpack.encode, ("range", "list", If.__struct_config__.tag))
 
 
 class ListPage(msgspec.Struct, frozen=True, tag="list", array_like=True):
@@ -38,10 +38,10 @@ class Listed(msgspec.Struct, frozen=True):
         return cls([item.to_key_value() for item in answer.items], answer.more, answer.revision, answer.cluster_id)
 
 
-Result = TypeVar("Result", RangeResult, Listed)
+Result = TypeVar("Result", RangeResult, Listed, IfResult)
 
 
-def encode_page(page: Range | ListPage) -> bytes | None:
+def encode_page(page: Range | ListPage | If) -> bytes | None:
     """None if ``page`` cannot be encoded; the POST then says why."""
     try:
         return msgspec.msgpack.encode(page, enc_hook=as_text)
@@ -63,8 +63,15 @@ def is_plain(query: Range) -> bool:
     return is_valid and is_in_key_order(query) and not has_filters(query)
 
 
+def reads_single_keys(query: If) -> bool:
+    """Whether ``query`` writes nothing, nests no ``If``, and names no range of keys."""
+    operations = (*query.then, *query.otherwise)
+    are_reads = all(type(each) is Range and type(each.keys) is str for each in operations)
+    return are_reads and all(type(each.keys) is str for each in query.compares)
+
+
 def is_page(query: bytes) -> bool:
-    return query.startswith((_RANGE_TAG, _LIST_TAG), 1)
+    return query.startswith((_RANGE_TAG, _LIST_TAG, _IF_TAG), 1)
 
 
 def is_range(query: object) -> bool:
