@@ -118,6 +118,7 @@ READ = [
         "at",
         [datetime(2030, 1, 2, 9, 30, tzinfo=UTC)] * 2,
     ),
+    ("csv", "id,at\n1,2030-01-02 09:30:00.1234567\n", "at", [datetime(2030, 1, 2, 9, 30, 0, 123_457)]),
     ("csv", "id,day\n1,2030-01-02\n", "day", [date(2030, 1, 2)]),
     ("json", r'[{"id":1,"code":"\\x00ff41"},{"id":2,"code":"AP9B"}]', "code", [b"\0\xffA"] * 2),
     ("jsonl", r'{"id":1,"codes":["\\x00","/w=="]}', "codes", [(b"\0", b"\xff")]),
@@ -173,6 +174,13 @@ def test_values_get_the_types_of_their_fields(read):
     for row_format, text, field, expected in READ:
         assert read(row_format, text, field) == repr(expected), text
         assert not read.warnings(), text
+
+
+def test_a_full_time_keeps_its_text_because_a_union_may_store_that():
+    choices = [{"type": "object", "properties": {"at": {"anyOf": [{"type": "string", "format": "date-time"}]}}}]
+    for text in "2030-01-02 09:30:00", "2030-01-02T09:30:00.5Z", "2030-01-02 09:30:00+0100":
+        (row,) = RowReader("csv", choices, {}, CsvOptions()).rows(io.BytesIO(f"at\n{text}\n".encode()), 1)
+        assert json.loads(row.json) == {"at": text}
 
 
 def test_a_doubtful_file_is_refused_with_the_cause(read):

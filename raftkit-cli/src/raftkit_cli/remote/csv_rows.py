@@ -29,6 +29,8 @@ _CLOCK = r"\d\d:\d\d(:\d\d([.,]\d+)?)?($| ?[-+Z])"
 _DAY = rf"\d{{4}}-\d\d-\d\d($|[ T_]{_CLOCK})"
 _TIME_PATTERNS = {"date": _DAY, "date-time": _DAY, "time": _CLOCK}
 """How such a value must begin. ``fromisoformat`` would also read 12 as noon, and 2030-01-02+01 as one o'clock."""
+_FULL_TIME = re.compile(r"([-\d]+[ T])?\d\d:\d\d:\d\d(\.\d+)?(Z|[-+]\d\d:?\d\d)?")
+"""It stays as it is: ``fromisoformat`` cuts off digits that a decoder rounds, and a union may keep it as text."""
 _WANTED_CELLS = {
     "integer": "a whole number such as 1234",
     "number": "a number such as 1234.5",
@@ -289,7 +291,8 @@ def _iso_text(word: str, start: str) -> str:
     if not re.match(start, word):
         raise ValueError(word)
     kind = time if start == _CLOCK else datetime if ":" in word else date
-    return kind.fromisoformat(word).isoformat()
+    value = kind.fromisoformat(word)
+    return word if _FULL_TIME.fullmatch(word) else value.isoformat()
 
 
 def _may_begin_with_space(choice: Schema, text: str) -> bool:
