@@ -28,6 +28,7 @@ SECRETS = {
     "key without its markers": KEY.split("-----")[2],
     "token": new_secret() + "\n",
 }
+LIKE_A_TOKEN = "raftkit_production_cluster_backup_2027-01-05_120000"
 FILES = ("ca", "cert", "key", "clients_cert", "clients_key", "tokens")
 URL = "https://127.0.0.1:0"
 each_secret = pytest.mark.parametrize("secret", SECRETS.values(), ids=SECRETS)
@@ -129,5 +130,7 @@ def test_names_of_files_are_neither_refused_nor_masked():
     for path in "certs/n1.key", "/MIGRATION/" + "Abc123/" * 40, "raftkit_" + "a" * 60, "/run/secrets/raftkit_key":
         refuse_secret_as_path(path, "key")
         assert path in masked(f"rediss://h/0?key={path}")
+    for path in f"/backups/{LIKE_A_TOKEN}.snapshot", f"{LIKE_A_TOKEN}/n1.key":
+        refuse_secret_as_path(path, "key")
     Path("my password").touch()
     assert "my%20password" in masked("redis://h/0?password_file=my%20password&db=1")

@@ -8,7 +8,8 @@ from urllib.parse import unquote
 
 REDACTED = "***"
 ESCAPING_HINT = "in a password, write %2F for /, %3F for ?, %23 for # and %40 for @"
-TOKEN = r"(?<![\w-])raftkit_[\w-]{43}(?![\w-])"
+TOKEN = r"(?<![\w-])raftkit_[\w-]{43}(?![\w-]|[./]\w)"
+"""A word of this form that goes on with an extension or a slash is part of a path."""
 PEM = r"-----BEGIN|LS0tLS1CRUdJTi|M[A-H].CAQ|MI[GH].AgE|MII...IBA"
 """How a PEM file begins, as text and in base64; and how the base64 of a private key begins, by its length."""
 
