@@ -7,11 +7,11 @@ from cluster_steps import ON_REQUEST, snapshot, write
 from msgspec.structs import replace
 
 from raftkit_core.errors import IdentityError
-from raftkit_core.runtime.index_jump import JUMP_MIN
 from raftkit_core.storage.snapshot_format import encode_snapshot, read_snapshot
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.recording_service import BytesSource
 from raftkit_core.types.kv import Get
+from raftkit_core.types.log_id import JUMP_MIN
 
 pytestmark = pytest.mark.virtual_time
 

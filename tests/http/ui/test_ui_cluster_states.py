@@ -111,6 +111,7 @@ async def test_a_split_brain_shows_on_both_sides(tmp_path):
             await page.check_layout(f"split-{node_id}")
             assert await page.title() == "\u26a0 Split brain · default · raftkit"
             assert (await cards(page))["n3"][-1] == badge
+            assert "does not answer" not in await page.text("#health-words")
             assert (await page.texts("#lag-legend li"))[-1].startswith(lag)
 
 

@@ -22,15 +22,12 @@ from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, read_snapshot
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.log_id import JUMP_MIN, LogId, index_of
 from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 
 INDEXES_PER_SECOND = 2**20
 """Log indexes for each second of wall time; more than any cluster writes in a second."""
-JUMP_MIN = 2**40
-"""Size of the jump if the index derived from the wall clock is too low. No cluster writes this many entries, so an
-index of at least this value shows that the log has jumped."""
 CLOCK_INDEX_MAX = 3 * 2**50
 """The largest index taken from the wall clock. The id of a lease is an index plus a base below 2**52, and must stay
 below 2**53 to be exact in JSON."""

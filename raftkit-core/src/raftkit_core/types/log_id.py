@@ -11,6 +11,11 @@ from raftkit_core.types.vote import LeaderId
 
 LOG_ID_PATTERN = r"^T([0-9]{1,18})-([A-Za-z0-9._-]{0,63})\.([0-9]{1,18})$"
 """A log id as text: ``T3-n4.1104`` is entry 1104, proposed by n4 in term 3."""
+JUMP_MIN = 2**40
+"""Size of a restore's jump if the index derived from the wall clock is too low. No cluster writes this many entries, so
+an index of at least this value shows that the log has jumped."""
+RESTORE_GAP = 2**19
+"""A restored snapshot ends at least this far beyond the log. That tells it from entries that a log has lost."""
 
 
 class LogId(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):

@@ -83,16 +83,13 @@ function hasWorkingLeader(cluster) {
 // --- log indexes ----------------------------------------------------------------------------------------------------
 
 // At a restore or a recovery, the index jumps to the wall clock times INDEXES_PER_SECOND, which has 16 digits
-// (raftkit_core/runtime/index_jump.py). No cluster gets to JUMP_MIN by writing, and no jump is below RESTORE_GAP.
-const JUMP_MIN = 2 ** 40, INDEXES_PER_SECOND = 2 ** 20, RESTORE_GAP = 2 ** 19;
+// (raftkit_core/runtime/index_jump.py). No cluster gets to JUMP_MIN by writing.
+const JUMP_MIN = 2 ** 40, INDEXES_PER_SECOND = 2 ** 20;
 
 function highestCommitted(cluster) { return Math.max(0, ...cluster.nodes.map((node) => node.status?.committed ?? 0)); }
 
 // Whether a node's distance from the leader may include a jump, and so is not a number of entries.
-function lagSpansJump(cluster, node) {
-  const leader = leaderStatus(cluster);
-  return leader?.purged >= JUMP_MIN && node.lag_entries >= RESTORE_GAP && leader.last_log_index - node.lag_entries < leader.purged;
-}
+function lagSpansJump(cluster, node) { return Boolean(leaderStatus(cluster) && node.status) && node.lag_entries === null; }
 
 function lagWords(cluster, node) {
   if (!hasWorkingLeader(cluster)) return "–";

@@ -9,7 +9,7 @@ function showFigures(cluster) {
   say($("f-commit"), shortIndex(highestCommitted(cluster), sharedDigits(cluster)));
   say($("f-rate"), count(known.samples.at(-1).rate));
   const measured = cluster.nodes.filter((node) => node.node && (node.status || node.lag_entries));
-  const [last] = measured.sort((one, other) => other.lag_entries - one.lag_entries);
+  const last = measured.find((node) => lagSpansJump(cluster, node)) ?? measured.sort((one, other) => other.lag_entries - one.lag_entries)[0];
   say($("f-lag"), last ? lagWords(cluster, last) : "–");
   const id = cluster.cluster_id ? `cluster id ${cluster.cluster_id}` : "no cluster id yet";
   say($("foot"), `${id} · what other nodes say comes over the peer connections of ${cluster.asked}`);

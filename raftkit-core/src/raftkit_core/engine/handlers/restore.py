@@ -20,10 +20,10 @@ from __future__ import annotations
 from raftkit_core.engine.handlers.establish import EstablishHandler
 from raftkit_core.engine.handlers.leader import LeaderHandler
 from raftkit_core.engine.handlers.server_state import ServerStateHandler
-from raftkit_core.engine.parts import RESTORE_GAP, EngineParts
+from raftkit_core.engine.parts import EngineParts
 from raftkit_core.errors import InProgress, NotApplied, RaftError
 from raftkit_core.types.entry import MEMBERSHIP, encode_membership
-from raftkit_core.types.log_id import LogId, log_id_lt
+from raftkit_core.types.log_id import RESTORE_GAP, LogId, log_id_lt
 from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 
