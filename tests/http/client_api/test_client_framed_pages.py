@@ -1,4 +1,4 @@
-"""A range or list has the same results, errors, rights, budgets and metrics in a frame as by POST."""
+"""A read of several keys has the same results, errors, rights, budgets and metrics in a frame as by POST."""
 
 import asyncio
 import re
@@ -13,7 +13,9 @@ from guarded_nodes import Tokens, guarded_node
 
 from raftkit_core.admin.tokens import revoke_token
 from raftkit_core.errors import AccessDenied, Overloaded, RaftError
-from raftkit_core.types.keys import KeyRange, PutRecord, Range
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.services.query_queue import _Kind
+from raftkit_core.types.keys import Compare, If, KeyRange, PutRecord, Range
 from raftkit_http import SyncClient
 from raftkit_http.api.middleware import Call
 from raftkit_http.client import framed_queries
@@ -21,7 +23,7 @@ from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.client.exchange import exchange
 from raftkit_http.protocol.pages import ListPage
 from raftkit_http.protocol.schema import FRAMED_RESULT_BYTES
-from raftkit_http.routes.framed_pages import Pages
+from raftkit_http.routes.framed_pages import PAGE_SECONDS, PAGES_AT_ONCE, Pages
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +43,7 @@ def counted(monkeypatch):
 
     answer, reserve = Pages.answer, Call.reserve
     monkeypatch.setattr("raftkit_http.client.base.exchange", post)
+    monkeypatch.setattr("raftkit_http.client.long_queries.exchange", post)
     monkeypatch.setattr(Pages, "answer", lambda *given: SEEN.update(["framed"]) or answer(*given))
     monkeypatch.setattr(Call, "reserve", lambda call, *a, **k: APIS.append(call.api) or reserve(call, *a, **k))
     monkeypatch.setattr(framed_queries, "OPENING_SECONDS", 30)
@@ -52,6 +55,7 @@ def counted(monkeypatch):
 async def use_frames(client):
     await client.kv_range("mine/a")
     await client.kv_list("mine/a")
+    await client.kv_get_many(["mine/a"])
     SEEN.clear()
 
 
@@ -91,7 +95,20 @@ def listed(*given, **options):
     return lambda client: client.kv_list(*given, **options)
 
 
+def many(*keys, **options):
+    return lambda client: client.kv_get_many(keys, **options)
+
+
+def compared(*given):
+    return lambda client: client.read(If(*given))
+
+
 IN_FRAMES = [
+    *(many("mine/b", "mine/none", "mine/ä", "mine/b", consistency=each) for each in ("linearizable", "stale")),
+    many("mine/a", "theirs/a"),
+    many(),
+    compared([Compare("mine/a", "value", "==", b"\xff")], [Range("mine/a")], [Range("mine/leased", keys_only=True)]),
+    compared([Compare("theirs/a", "version", ">", 0)]),
     *(ranged(MINE, consistency=each) for each in ("linearizable", "lease", "stale")),
     *(ranged(keys) for keys in ("mine/b", "mine/none", "theirs/a", KeyRange(), KeyRange(b"mine/\xc3", b"mine0"))),
     *(ranged(MINE, limit=each) for each in (1, 4, 5000)),
@@ -103,6 +120,11 @@ IN_FRAMES = [
     listed("mine/", after="mine/a", consistency="stale"),
 ]
 BY_POST = [
+    many(*(f"mine/{number:0100}" for number in range(30))),
+    compared([], [Range(MINE)]),
+    compared([Compare(MINE, "version", ">", 0)]),
+    compared([], [If([], [Range("mine/a")])]),
+    compared([], [], [PutRecord("mine/a", b"")]),
     ranged(MINE, descending=True),
     ranged(MINE, sort_by="value"),
     ranged(MINE, min_revision=5),
@@ -114,12 +136,38 @@ BY_POST = [
     listed("mine/", consistency=["stale"]),
 ]
 DECLINED = [listed(None), listed("mine/", limit=1.5)]
-UNSENT = [listed("mine/\ud800"), ranged(""), listed(timeout="soon")]
+UNSENT = [many(""), compared([], [Range([])]), listed("mine/\ud800"), ranged(""), listed(timeout="soon")]
 
 
+class Remote(KvStateMachine):
+    """Answers as a machine whose keys are on a server."""
+
+    new_in = KvStateMachine.new_in
+    seconds = 0.001
+    running = most_running = 0
+
+    def on_query(self):
+        pass
+
+    async def query(self, query):
+        if getattr(query, "keys", None) == "bug":
+            raise ZeroDivisionError
+        self.on_query()
+        self.running += 1
+        self.most_running = max(self.most_running, self.running)
+        try:
+            await asyncio.sleep(1 if getattr(query, "keys", None) == "slow" else self.seconds)
+        finally:
+            self.running -= 1
+        return super().query(query)
+
+
+@pytest.mark.parametrize("machine", ["kv", "remote", pytest.param("sqlite", marks=pytest.mark.real_io)])
 @pytest.mark.parametrize("who", ["read", "reader"])
-async def test_both_ways_give_the_same_outcomes_and_metrics(tmp_path, who):
-    async with filled_node(tmp_path, who) as (node, client):
+async def test_both_ways_give_the_same_outcomes_and_metrics(tmp_path, monkeypatch, who, machine):
+    monkeypatch.setattr("raftkit_http.routes.framed_pages.PAGE_SECONDS", 30)
+    chosen = {"kv": "kv", "remote": Remote(), "sqlite": f"sqlite-kv:{tmp_path / 'kv.db'}"}[machine]
+    async with filled_node(tmp_path, who, state_machine=chosen) as (node, client):
         outcomes = []
         ways = (IN_FRAMES, {"framed"}), (BY_POST, {"posts"}), (DECLINED, {"framed", "posts"}), (UNSENT, set())
         for calls, way in ways:
@@ -130,7 +178,7 @@ async def test_both_ways_give_the_same_outcomes_and_metrics(tmp_path, who):
                 assert (number, await observed(node, call(client)), set(SEEN)) == (number, by_post, way)
                 assert len(by_post[1]) == 2 or calls is not IN_FRAMES
                 outcomes.append(by_post[0][0])
-        assert outcomes.count(AccessDenied) == (2 if who == "reader" else 0)
+        assert outcomes.count(AccessDenied) == (4 if who == "reader" else 0)
         assert ("secret" in repr(outcomes)) == (who == "read")
 
 
@@ -155,9 +203,10 @@ async def test_each_page_of_a_frame_is_counted_under_its_own_route_even_if_the_f
         assert {name.split()[-2]: count for name, count in added(counters).items()} == {"/v1/range": 2, "/v1/read": 1}
 
 
-@pytest.mark.parametrize("read", [lambda prefix: ranged(KeyRange.of_prefix(prefix)), listed])
-async def test_large_pages_go_by_post_and_only_a_surprise_is_asked_twice(tmp_path, read):
-    async with filled_node(tmp_path) as (node, client):
+@pytest.mark.parametrize("machine", [KvStateMachine, Remote])
+@pytest.mark.parametrize("read", [lambda prefix: ranged(KeyRange.of_prefix(prefix)), listed, many])
+async def test_large_pages_go_by_post_and_only_a_surprise_is_asked_twice(tmp_path, read, machine):
+    async with filled_node(tmp_path, state_machine=machine()) as (node, client):
         await node.raft.kv_put("large", bytes(FRAMED_RESULT_BYTES))
         for prefix, posts, framed in ("large", 1, 1), ("large", 1, 0), ("mine/", 1, 0), ("mine/", 0, 1):
             SEEN.clear()
@@ -191,6 +240,50 @@ async def test_a_frame_does_not_pass_a_full_budget(tmp_path):
             await client.kv_range(MINE, timeout=0.5)
 
 
+@pytest.mark.parametrize("read", [ranged(KeyRange.of_prefix("n")), listed("n")])
+async def test_a_page_is_never_cut_by_the_limit_on_the_bytes_of_a_durable_read(tmp_path, read):
+    async with filled_node(tmp_path, state_machine=Remote()) as (node, client):
+        await node.raft.write_many([PutRecord(f"n{number}" + "𝄞" * 255, bytes(100)) for number in range(990)])
+        assert await read(client) == await read(node.raft)
+        assert SEEN == {"framed": 1, "posts": 1}
+
+
+async def test_the_pages_of_a_frame_wait_for_a_server_together_and_reserve_their_memory(tmp_path):
+    async with filled_node(tmp_path, state_machine=(machine := Remote())) as (node, _):
+        api, pair = APIS[-1], If((), [Range("mine/a"), Range("mine/b")])
+        reserved = []
+        machine.on_query = lambda: reserved.append(api.reading.used_bytes)
+        outcomes = await outcomes_of(node, *[pair] * 40)
+        assert ([each[0] for each in outcomes], machine.most_running) == ([True] * 40, PAGES_AT_ONCE)
+        assert (max(reserved), api.reading.used_bytes) == (PAGES_AT_ONCE * 2 * node.raft.config.max_entry_bytes, 0)
+        machine.most_running = 0
+        largest = If((), [Range(f"mine/{number}") for number in range(20)])
+        assert [each[0] for each in await outcomes_of(node, *[largest] * 20)] == [True] * 20
+        assert 1 < machine.most_running < PAGES_AT_ONCE
+
+
+async def test_a_slow_page_goes_by_post_and_neither_holds_up_nor_limits_other_reads(tmp_path, monkeypatch):
+    async def timed(call):
+        return (await call).count, asyncio.get_running_loop().time() - began
+
+    timeouts = []
+    monkeypatch.setattr(_Kind, "note_timeout", lambda *given: timeouts.append(given))
+    async with filled_node(tmp_path, state_machine=Remote()) as (node, client):
+        await node.raft.kv_put("slow", b"")
+        await client.kv_range(MINE)  # opens the connection
+        SEEN.clear()
+        began = asyncio.get_running_loop().time()
+        slow, quick = await asyncio.gather(timed(client.kv_range("slow")), timed(client.kv_range(MINE)))
+        assert (slow[0], quick[0], SEEN, timeouts) == (1, 4, {"framed": 2, "posts": 1}, [])
+        assert quick[1] < 2 * PAGE_SECONDS < 1 < slow[1]
+        assert APIS[-1].looking_up.used_bytes == APIS[-1].reading.used_bytes == 0
+
+
+async def test_a_bug_of_the_machine_harms_only_its_page(tmp_path):
+    async with filled_node(tmp_path, state_machine=Remote()) as (node, _):
+        assert [each and each[0] for each in await outcomes_of(node, Range("bug"), Range(MINE))] == [None, True]
+
+
 async def outcomes_of(node, *pages):
     async with direct_connection(node.url, node.headers("read")) as connection:
         await connection.send(pack([1, "reads", ["linearizable", list(map(pack, pages))]]))
@@ -200,6 +293,7 @@ async def outcomes_of(node, *pages):
 async def test_a_node_declines_long_and_invalid_pages_and_bounds_a_frame(tmp_path):
     async with filled_node(tmp_path) as (node, _):
         wrong = Range(MINE, descending=True), Range(MINE, max_revision=1), Range(""), ListPage("", 1001, None), {}, []
+        wrong += If((), [Range(MINE)]), If((), [PutRecord("mine/a", b"")]), If((), [If()])
         *declined, answered = await outcomes_of(node, *wrong, Range(MINE))
         assert (declined, answered[0]) == ([None] * len(wrong), True)
         await node.raft.kv_put("large", bytes(220_000))
