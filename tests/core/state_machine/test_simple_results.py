@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from types import MappingProxyType
 
@@ -10,7 +11,7 @@ import pytest
 from in_folders import InFolders
 
 from raftkit_core.runtime.overload import Caller, current_caller
-from raftkit_core.state_machine.copies import remote_copy
+from raftkit_core.state_machine.copies import local_copy, remote_copy
 from raftkit_core.state_machine.interface import MsgspecCodec
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing import Simulation
@@ -102,6 +103,35 @@ async def test_an_embedded_caller_gets_the_original_of_what_cannot_be_copied(tmp
 
     async with running(tmp_path, Machine, 1) as cluster:
         assert (await (await cluster.leader()).write("draw")).data is result
+
+
+class Price(msgspec.Struct, dict=True):
+    cents: int
+    notes: list[str] = []
+
+    def __post_init__(self):
+        self.euros = self.cents
+        self.cents *= 100
+
+
+@dataclass(frozen=True)
+class Bill:
+    prices: dict[str, tuple[Price, ...]]
+
+
+@pytest.mark.parametrize("copy_of", [local_copy, lambda bills: remote_copy(bills, MsgspecCodec(str, list[Bill]))])
+def test_a_copy_does_not_convert_the_fields_of_a_struct_again(copy_of):
+    [bill] = copy_of([Bill({"tea": (price := Price(2),)})])
+    price.notes.append("later")
+    [copy] = bill.prices["tea"]
+    assert (copy.cents, copy.euros, copy.notes) == (200, 2, [])
+
+
+def test_a_result_with_a_cycle_is_copied():
+    ring = []
+    ring.append(ring)
+    assert (copy := local_copy(ring)) is not ring
+    assert copy[0] is copy
 
 
 def test_a_remote_caller_loses_nothing_that_the_codec_would_lose():

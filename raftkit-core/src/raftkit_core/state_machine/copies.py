@@ -3,23 +3,50 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from copy import deepcopy
+from copy import copy, deepcopy
+from dataclasses import fields, is_dataclass
 from typing import Any
 
 import msgspec
 
 from raftkit_core.state_machine.interface import Codec
+from raftkit_core.state_machine.shapes import PLAIN_TYPES
 
 
 def local_copy(result: Any) -> Any:
     """Return a copy with the same types; or ``result`` itself if it cannot be copied, like a ``memoryview``."""
-    with suppress(Exception):
-        return deepcopy(result)
+    for copy_of in (_copy_of, deepcopy):  # only the second copes with a cycle
+        with suppress(Exception):
+            return copy_of(result)
     return result
 
 
+def _copy_of(value: Any) -> Any:
+    """As ``deepcopy``, which runs the ``__post_init__`` of a struct again, and so may change its fields."""
+    kind = type(value)
+    if kind in PLAIN_TYPES:
+        return value
+    if kind is list or kind is tuple:
+        return kind(value if PLAIN_TYPES.issuperset(map(type, value)) else map(_copy_of, value))
+    if kind is dict:
+        return {key: _copy_of(each) for key, each in value.items()}
+    if isinstance(value, msgspec.Struct):
+        made = copy(value)
+        for name in value.__struct_fields__:
+            msgspec.structs.force_setattr(made, name, _copy_of(getattr(value, name)))
+        if value.__struct_config__.dict:
+            vars(made).update(vars(value))
+        return made
+    if is_dataclass(kind):
+        made = copy(value)
+        for field in fields(kind):
+            object.__setattr__(made, field.name, _copy_of(getattr(value, field.name)))
+        return made
+    return deepcopy(value)
+
+
 def remote_copy(result: Any, codec: Codec) -> Any:
-    """Return what another process cannot tell from ``result``. The codec is ten times as fast as ``deepcopy``, but may
+    """Return what another process cannot tell from ``result``. The codec is the fastest way to copy it, but may
     lose something, such as a time zone."""
     with suppress(Exception):
         decoded = codec.decode_result(codec.encode_result(result))
