@@ -70,15 +70,32 @@ async def test_a_key_that_moves_between_pages_is_listed_once(tmp_path, monkeypat
             assert [item.value for item in keys].count(b"moving") == 1
 
 
-async def test_a_list_whose_revision_is_lost_raises(tmp_path, monkeypatch):
+async def test_a_list_whose_revision_is_lost_raises_unless_it_has_a_limit(tmp_path, monkeypatch):
     async def flood():
         await node.raft.write_many([Put("theirs", bytes(2**19))] * 40)
 
     async with guarded_node(Tokens(tmp_path)) as node, node.client("read") as client:
         await fill(node.raft)
         after_each(monkeypatch, client, "kv_range", flood)
-        with pytest.raises(Compacted):
+        with pytest.raises(Compacted, match="between two pages"):
             await client.kv_list("mine/")
+        assert [item.key for item in await client.kv_list("mine/", limit=2000)] == KEYS
+        assert await client.kv_list("mine/", limit=-1) == []
+        keys, watch = await client.list_and_watch("mine/")
+        await watch.aclose()
+        assert [item.key for item in keys] == KEYS
+
+
+async def test_a_stale_list_goes_on_at_a_node_that_lacks_its_revision(tmp_path, monkeypatch):
+    async def read_at_a_lagging_node(keys, *, revision, **options):
+        return await read_range(keys, revision=revision and revision + 1, **options)
+
+    async with guarded_node(Tokens(tmp_path)) as node, node.client("read") as client:
+        await fill(node.raft)
+        read_range = client.kv_range
+        monkeypatch.setattr(client, "kv_range", read_at_a_lagging_node)
+        monkeypatch.setattr(key_lists, "MAX_KEYS_AT_ONCE", 400)
+        assert [item.key for item in await client.kv_list("mine/", limit=2000, consistency="stale")] == KEYS
 
 
 class WithoutRanges(KvStateMachine):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 
-from raftkit_core.errors import AccessDenied, CommandRejected, Compacted
+from raftkit_core.errors import AccessDenied, BadRequest, CommandRejected, Compacted
 from raftkit_core.kv.rules import bytes_of, cut
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, Range, RangeResult
 from raftkit_core.types.kv import NO_LIMIT, KeyList, KeyValue, ListKeys
@@ -19,15 +19,16 @@ ReadRange = Callable[[Range, int | None], Awaitable[RangeResult]]
 
 async def list_keys(query: ListKeys, read_page: ReadPage, read_range: ReadRange) -> KeyList:
     """Only a range can be read at a revision. But a restricted token may list more than it may read as one range, and a
-    plugin's state machine may have no ranges. So ranges are used only if one page is not enough."""
-    if not query.limit:
+    plugin's state machine may have no ranges. So ranges are used only if one page is not enough. They also fail if the
+    node has lost their revision under many writes, or has not reached it for a stale read."""
+    if query.limit <= 0:
         return KeyList()
     first = await read_page(ListPage(query.prefix, min(query.limit + 1, MAX_LIST_KEYS), query.after))
     is_full = len(first.items) >= query.limit or (
         query.max_bytes and sum(map(bytes_of, first.items)) >= query.max_bytes
     )
     if first.more and not is_full:
-        with suppress(AccessDenied, CommandRejected):
+        with suppress(AccessDenied, BadRequest, CommandRejected, Compacted):
             return await _joined(query, _ranges(query, read_range, first.cluster_id))
     return await _joined(query, _pages(query, read_page, first))
 
@@ -69,6 +70,6 @@ async def _pages(query: ListKeys, read_page: ReadPage, first: Listed) -> AsyncGe
             raise Compacted(
                 "the cluster has changed between two pages of the list, which cannot be read at an earlier revision",
                 oldest=page.revision + 1,
-                hint="with a restricted token, list one of its prefixes; or give a limit, which allows such changes",
+                hint="list again, with a restricted token one of its prefixes; or give a limit, which allows changes",
             )
         yield Listed(page.items, page.more, page.revision, first.cluster_id)
