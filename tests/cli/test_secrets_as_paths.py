@@ -134,3 +134,9 @@ def test_names_of_files_are_neither_refused_nor_masked():
         refuse_secret_as_path(path, "key")
     Path("my password").touch()
     assert "my%20password" in masked("redis://h/0?password_file=my%20password&db=1")
+
+
+@pytest.mark.slow
+def test_a_new_folder_may_have_a_name_like_a_token(raftkit):
+    assert raftkit("certs", "dev", "n1", "--out", LIKE_A_TOKEN, endpoint=None).exit_code == 0
+    assert Path(LIKE_A_TOKEN, "n1.pem").exists()

@@ -13,9 +13,10 @@ class GivenPath(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
             self.fail("the path is empty; is a variable not set?", param, ctx)
-        from raftkit_core.util.token_secrets import refuse_secret_as_path  # not at the top, to keep --help fast
+        if not self.dir_okay:  # no option for a secret takes a folder, and a new one may have any name
+            from raftkit_core.util.token_secrets import refuse_secret_as_path  # not at the top, to keep --help fast
 
-        refuse_secret_as_path(value, "the option" if param is None else param.opts[-1])
+            refuse_secret_as_path(value, "the option" if param is None else param.opts[-1])
         return super().convert(value, param, ctx)
 
 
