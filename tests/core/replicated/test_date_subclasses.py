@@ -14,6 +14,7 @@ from raftkit_core.replicated.encoding import datatypes
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.types.every_node import runs_on_every_node
 
 
 class Moment(datetime):
@@ -96,6 +97,6 @@ def test_that_refusal_does_not_depend_on_the_depth_of_the_stack():
         return datatypes.encode(value)
 
     context = copy_context()
-    context.run(datatypes.runs_on_every_node.set, True)
+    context.run(runs_on_every_node.set, True)
     with pytest.raises(TypeError, match="Moment"):
         context.run(with_stack_headroom, encode, MOMENT)

@@ -1,26 +1,43 @@
-"""The ``limit`` of a query that lists what a recipe holds."""
+"""The ``limit`` of a query that lists what a recipe holds.
+
+Stored logs depend on what such a query does within a command that every node runs. So there it has a default limit, and
+refuses None.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import wraps
 from itertools import islice
-from typing import TypeVar
+from typing import Any, TypeVar, cast
 
-from raftkit_core.replicated.encoding.datatypes import runs_on_every_node
+from raftkit_core.types.every_node import runs_on_every_node
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
-def listed(items: Iterable[T], limit: int | None, most: int, *, on_every_node: int) -> list[T]:
-    """Return the first ``limit`` items, or all. Raises: ValueError for more than ``most``.
+def limit_on_every_node(default: int) -> Callable[[F], F]:
+    """Give the body of a query this default ``limit`` within a command that every node runs."""
 
-    ``on_every_node`` is the default limit within a command that every node runs, because stored logs depend on it.
-    """
-    if limit is None and runs_on_every_node.get():
-        limit = on_every_node
-    if limit is not None and not 0 <= limit <= most:
+    def decorate(method: F) -> F:
+        @wraps(method)
+        def with_default(self: object, *args: Any, **kwargs: Any) -> Any:
+            if not (args or kwargs) and runs_on_every_node.get():
+                return method(self, default)
+            return method(self, *args, **kwargs)
+
+        return cast(F, with_default)
+
+    return decorate
+
+
+def listed(items: Iterable[T], limit: int | None, most: int) -> list[T]:
+    """Return the first ``limit`` items, or all. Raises: ValueError for more than ``most``."""
+    is_whole = limit is None and not runs_on_every_node.get()
+    if not is_whole and not 0 <= limit <= most:  # type: ignore[operator]  # a command may store this TypeError's text
         raise ValueError(f"limit must be from 0 to MAX_LISTED = {most}, not {limit}")
-    found = list(islice(items, most + 1 if limit is None else limit))
+    found = list(islice(items, most + 1 if is_whole else limit))
     if len(found) > most:
         raise ValueError(f"there are more than MAX_LISTED = {most} to list: give a limit")
     return found
