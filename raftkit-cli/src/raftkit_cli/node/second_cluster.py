@@ -52,11 +52,12 @@ async def refuse_second_cluster(
         warn_of_unasked(error.message.removeprefix(UNCHANGED) + advice)
         return
     if leader is not None:
+        join = "" if leader == own else f" if {leader} was just restored, start {own} empty, and add it;"
         raise CliError(
             "SPLIT",
             f"{UNCHANGED}{leader} leads a running cluster {settings.config.cluster}; a second is a split brain",
-            hint=f"to repair {own}: raftkit node rejoin; if {leader} was just restored, start this"
-            " node empty, and add it; to replace that cluster, stop all its nodes first, or give --force",
+            hint=f"to repair {own}: raftkit node rejoin;{join} to replace that cluster, stop all its nodes first, or"
+            " give --force",
         )
     if running := ", ".join(sorted({each.node_id for each in members_in(answer)})):
         problem = f"peers of the old cluster still run, and may regain a quorum: {running}; {_RISK}"
