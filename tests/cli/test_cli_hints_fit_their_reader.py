@@ -82,7 +82,11 @@ def test_a_hint_in_the_words_of_the_shell_stays_as_it_is():
     ("reason", "hint"),
     [
         ("connection refused", "start a node there, or name others: -e URL"),
-        (NOT_TRUSTED, "name the file with the certificate of the nodes' CA: --cacert FILE"),
+        (
+            NOT_TRUSTED,
+            "name the file with the certificate of the nodes' CA: --cacert FILE; or give the cluster's secret as"
+            " RAFTKIT_SECRET or --secret-file FILE",
+        ),
         (EXPIRED, "renew it at the node; raftkit certs dev ID does so for certificates that it made"),
     ],
 )

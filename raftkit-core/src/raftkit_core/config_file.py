@@ -12,6 +12,7 @@
     [bootstrap]      initial_cluster = { n1 = "https://n1:7401", n2 = "https://n2:7401" }
     [plugins]        allow = ["sqlite", "http"]  disable = []
     [security]       ca = "certs/ca.pem"  cert = "certs/n1.pem"  key = "certs/n1.key"  tokens = "tokens"
+                     or secret_file = "cluster.secret"
     [client]         endpoints = ["https://n1:7401"]  token_file = "token"  ca = "certs/ca.pem"
 
 Keys of ``[raft]`` are the fields of :class:`~raftkit_core.config.Config`. ``*_ms`` take ``250ms``, ``5s``, ``2m`` or an
@@ -151,6 +152,7 @@ class _ClientSection(msgspec.Struct, frozen=True):
 
 
 class _SecuritySection(msgspec.Struct, frozen=True):
+    secret_file: str | None = None
     ca: str | None = None
     cert: str | None = None
     key: str | None = None
@@ -343,7 +345,7 @@ class _Reader:
             return self._folder / Path(text).expanduser()
         except RuntimeError as error:
             raise ConfigError(
-                f"{key} is {text!r}, and this user has no home folder", hint="write the full path"
+                f"{key} begins with ~, and this user has no home folder", hint="write the full path"
             ) from error
 
     def _optional_path(self, key: str, text: str | None) -> Path | None:
@@ -353,7 +355,7 @@ class _Reader:
         section = self._section("security", _SecuritySection)
         files = {
             name: self._optional_path(f"[security] {name}", getattr(section, name))
-            for name in ("ca", "cert", "key", "clients_cert", "clients_key", "tokens")
+            for name in ("secret_file", "ca", "cert", "key", "clients_cert", "clients_key", "tokens")
         }
         return Security(
             **files,

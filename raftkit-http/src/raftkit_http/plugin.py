@@ -31,10 +31,10 @@ def raftkit_register_clients(registry: ClientRegistry) -> None:
 def _make_network(url: AdapterUrl, context: AdapterContext) -> RaftNetworkFactory:
     from raftkit_http.protocol.settings import HttpSettings
 
-    settings = HttpSettings.parse(url.text, context.security)
+    settings = HttpSettings.parse(url.text, context.security, context.secrets)
     from raftkit_http.peer.network import HttpNetworkFactory
 
-    factory = HttpNetworkFactory(settings)
+    factory = HttpNetworkFactory(settings, context.node_id)
     factory.check_certificate(context.node_id)
     return factory
 

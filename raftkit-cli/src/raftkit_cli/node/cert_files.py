@@ -1,33 +1,24 @@
-"""Creates the CA and the node certificates of ``raftkit certs dev``. The only module that needs cryptography."""
+"""The files of ``raftkit certs dev``: a CA, and the certificates of its nodes."""
 
 from __future__ import annotations
 
 import datetime
-import ipaddress
 import re
 import ssl
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from raftkit_core.admin.certificates import NODE_URI, examine
+from raftkit_core.admin.certificates import LOCAL_HOSTS, NODE_URI, examine
+from raftkit_core.admin.issuer import NODE_DAYS, Issuer, Lifetime, cryptography, ip_address, key_text, new_key
 from raftkit_core.admin.tokens import changing
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.durable_files import write_durably, write_for_same_readers
 from raftkit_core.util.pem import load_own, load_pair, read_certificates, read_pem
-from raftkit_core.util.upgrade_hints import ENVIRONMENT
-
-if TYPE_CHECKING:
-    from cryptography import x509
-    from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
 
 CA_DAYS = 3650
-NODE_DAYS = 824
-"""Lifetime of a node certificate in days. Together with ``CLOCK_SLACK`` it must not exceed 825 days, the limit of some
-clients."""
 CLOCK_SLACK = datetime.timedelta(minutes=5)
-LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 _CA_NAME = "raftkit development CA"
 _OTHER_CA = "put both files of one CA there, or write to another folder: --out DIR"
 _DNS_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*\.?")
@@ -35,14 +26,7 @@ _DNS_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}
 
 def is_host(text: str) -> bool:
     """Whether ``text`` is a host name or an IP address that a certificate can contain."""
-    return _ip_address(text) is not None or _DNS_NAME.fullmatch(text) is not None
-
-
-def _ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        return ipaddress.ip_address(text)
-    except ValueError:
-        return None
+    return ip_address(text) is not None or _DNS_NAME.fullmatch(text) is not None
 
 
 class Issued(NamedTuple):
@@ -57,14 +41,12 @@ class Issued(NamedTuple):
 class Authority:
     """A CA that signs certificates for nodes. Keep its key off the nodes: with it anyone can add a peer."""
 
-    def __init__(self, certificate: x509.Certificate, key: CertificateIssuerPrivateKeyTypes) -> None:
-        self._certificate = certificate
-        self._key = key
+    def __init__(self, issuer: Issuer) -> None:
+        self._issuer = issuer
 
     @classmethod
     def in_folder(cls, folder: Path) -> tuple[Authority, bool]:
         """Load the CA in ``folder``, or create it. Also returns whether it was created. Raises: ConfigError."""
-        x509, ec, _, _ = _cryptography()
         cert_file, key_file = folder / "ca.pem", folder / "ca.key"
         unfinished = folder / ".ca.pem.new"
         if unfinished.exists() and key_file.exists() and not cert_file.exists():
@@ -76,19 +58,15 @@ class Authority:
                 hint="put it back, or name another folder: --out FOLDER",
             )
         if cert_file.exists():
-            return cls(*_read_authority(cert_file, key_file)), False
-        key = ec.generate_private_key(ec.SECP256R1())
-        name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, _CA_NAME)])
-        builder = _builder(name, name, key, CA_DAYS).add_extension(
-            x509.BasicConstraints(ca=True, path_length=0), critical=True
-        )
-        certificate = _signed(builder, key, key, None)
+            return cls(Issuer(*_read_authority(cert_file, key_file))), False
+        key = new_key()
+        issuer = Issuer.self_signed(_CA_NAME, key, _lifetime(CA_DAYS))
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         # A ca.pem without its key would pass for the user's own CA.
-        _write_file(unfinished, _certificate_text(certificate), write_for_same_readers)
-        _write_file(key_file, _key_text(key), write_durably)
+        _write_file(unfinished, issuer.certificate_text, write_for_same_readers)
+        _write_file(key_file, key_text(key), write_durably)
         unfinished.replace(cert_file)
-        return cls(certificate, key), True
+        return cls(issuer), True
 
     def issue(self, folder: Path, hosts: Mapping[str, Sequence[str]]) -> dict[str, Issued]:
         """Write a new certificate and key for each node in ``hosts``, or for none if the nodes would refuse one.
@@ -105,18 +83,20 @@ class Authority:
         return {node_id: files for node_id, (files, _, _) in made.items()}
 
     def _make(self, folder: Path, node_id: str, hosts: Sequence[str]) -> tuple[Issued, bytes, bytes]:
-        _, ec, _, _ = _cryptography()
         cert_file = folder / f"{node_id}.pem"
         former = _hosts_of(cert_file) if cert_file.exists() else []
         defaults = (node_id, *LOCAL_HOSTS)
         names = [name for name in dict.fromkeys((node_id, *former, *hosts, *LOCAL_HOSTS)) if is_host(name)]
         if invalid := [name for name in (*former, *hosts) if name not in (node_id, *names)]:
             raise ConfigError(f"{invalid[0][:80]!r} is neither a host name nor an IP address")
-        key = ec.generate_private_key(ec.SECP256R1())
-        key_text = _key_text(key)
+        key = new_key()
+        private = key_text(key)
+
+        def certify(names: list[str]) -> bytes:
+            return self._issuer.certify(node_id, key, names, _lifetime(NODE_DAYS))
 
         def problems_with(names: list[str]) -> str:
-            pair = self._certify(node_id, key, names) + key_text
+            pair = certify(names) + private
             return _problems(folder, node_id, lambda context: load_pair(context, pair), *set(hosts).intersection(names))
 
         omitted = []
@@ -130,25 +110,7 @@ class Authority:
                     f" {', '.join([NODE_URI + node_id, *names])}: {problems}",
                     hint=f"use a CA that is valid now, and whose name constraints allow these names{kept}",
                 )
-        return Issued(cert_file, folder / f"{node_id}.key", omitted), self._certify(node_id, key, names), key_text
-
-    def _certify(self, node_id: str, key: Any, hosts: list[str]) -> bytes:
-        x509, *_ = _cryptography()
-        names: list[Any] = [x509.UniformResourceIdentifier(NODE_URI + node_id)]
-        for host in hosts:
-            address = _ip_address(host)
-            names.append(x509.DNSName(host.rstrip(".")) if address is None else x509.IPAddress(address))
-        subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, node_id)])
-        builder = (
-            _builder(subject, self._certificate.subject, key, NODE_DAYS)
-            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(x509.SubjectAlternativeName(names), critical=False)
-            .add_extension(
-                x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH]),
-                critical=False,
-            )
-        )
-        return _certificate_text(_signed(builder, key, self._key, self._certificate))
+        return Issued(cert_file, folder / f"{node_id}.key", omitted), certify(names), private
 
 
 def _problems(folder: Path, node_id: str, load: Callable[[ssl.SSLContext], object], *hosts: str) -> str:
@@ -171,7 +133,7 @@ def _problems(folder: Path, node_id: str, load: Callable[[ssl.SSLContext], objec
 
 def _read_authority(cert_file: Path, key_file: Path) -> tuple[Any, Any]:
     """Return the certificate and the key of a CA. Raises: ConfigError."""
-    x509, _, serialization, _ = _cryptography()
+    x509, _, serialization, _ = cryptography()
     from cryptography.exceptions import UnsupportedAlgorithm
 
     path = cert_file
@@ -197,7 +159,7 @@ def _read_authority(cert_file: Path, key_file: Path) -> tuple[Any, Any]:
 @contextmanager
 def locked_authority(folder: Path) -> Iterator[tuple[Authority, bool]]:
     """As :meth:`Authority.in_folder`. Other commands wait for the block, so that they all use one CA."""
-    _cryptography()
+    cryptography()
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     with changing(folder / "ca.pem"):
         yield Authority.in_folder(folder)
@@ -261,7 +223,7 @@ def _describe_former(cert_file: Path) -> dict[str, Any]:
 
 def describe(path: Path) -> dict[str, Any]:
     """The content of a certificate, without its key. Raises: ConfigError."""
-    x509, *_ = _cryptography()
+    x509, *_ = cryptography()
     try:
         certificate = x509.load_pem_x509_certificate(read_pem(path))
     except (OSError, ValueError) as error:
@@ -286,72 +248,9 @@ def describe(path: Path) -> dict[str, Any]:
     }
 
 
-def _cryptography() -> tuple[Any, Any, Any, Any]:
-    """Import cryptography. Raises: ConfigError if it is not installed."""
-    try:
-        from cryptography import x509
-        from cryptography.hazmat.primitives import hashes, serialization
-        from cryptography.hazmat.primitives.asymmetric import ec
-    except ImportError:
-        raise ConfigError(
-            "making certificates needs the package cryptography", hint=f"for {ENVIRONMENT}: pip install cryptography"
-        ) from None
-    return x509, ec, serialization, hashes
-
-
-def _builder(subject: Any, issuer: Any, key: Any, days: int) -> Any:
-    x509, *_ = _cryptography()
+def _lifetime(days: int) -> Lifetime:
     now = datetime.datetime.now(datetime.UTC)
-    return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_SLACK)
-        .not_valid_after(now + datetime.timedelta(days=days))
-    )
-
-
-def _signed(builder: Any, key: Any, signer: Any, issuer: Any) -> Any:
-    """``issuer`` is the certificate of ``signer``, or None for a new CA."""
-    x509, _, _, hashes = _cryptography()
-    from cryptography.hazmat.primitives.asymmetric import ed448, ed25519
-
-    ca = issuer is None
-    # OpenSSL finds the issuer by the id in its certificate, which other tools compute in other ways.
-    issuer_id = x509.SubjectKeyIdentifier.from_public_key(signer.public_key())
-    with suppress(ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-        issuer_id = issuer_id if ca else issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-    has_own_hash = isinstance(signer, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
-    usage = x509.KeyUsage(
-        digital_signature=True,
-        key_cert_sign=ca,
-        crl_sign=ca,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        encipher_only=False,
-        decipher_only=False,
-    )
-    return (
-        builder.add_extension(usage, critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer_id), critical=False)
-        .sign(signer, None if has_own_hash else hashes.SHA256())
-    )
-
-
-def _certificate_text(certificate: Any) -> bytes:
-    *_, serialization, _ = _cryptography()
-    return bytes(certificate.public_bytes(serialization.Encoding.PEM))
-
-
-def _key_text(key: Any) -> bytes:
-    *_, serialization, _ = _cryptography()
-    form = (serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    return bytes(key.private_bytes(*form))
+    return now - CLOCK_SLACK, now + datetime.timedelta(days=days)
 
 
 def _write_file(path: Path, content: bytes, write: Callable[[Path, bytes], None]) -> None:

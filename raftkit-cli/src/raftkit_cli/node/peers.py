@@ -43,6 +43,7 @@ async def peers_of(settings: NodeSettings) -> AsyncIterator[Peers]:
         data_dir=settings.data_dir,
         security=settings.security,
     )
+    context.secrets = settings.read_secrets()
     network = settings.plugins.network(settings.network, context)
     try:
         if getattr(type(network), "announce", RaftNetworkFactory.announce) is RaftNetworkFactory.announce:

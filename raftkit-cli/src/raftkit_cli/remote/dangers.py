@@ -20,7 +20,7 @@ async def find_dangers(client: ClusterClient, cluster: ClusterStatus, timeout_s:
     found += [f"the token {each}: rotate or revoke it" for each in sorted(tokens)]
     if len(cluster.token_groups) > 1:
         groups = " and ".join("+".join(group) for group in cluster.token_groups)
-        found.append(f"the access tokens differ between {groups}: copy the tokens file to every node")
+        found.append(f"the access tokens differ between {groups}: copy the tokens file to every node, or the secrets")
     found += [advice_for(cluster.asked.group, each) for each in class_warnings(cluster)]
     return found + await _missing_voters(client, cluster, timeout_s)
 

@@ -11,6 +11,7 @@ import msgspec
 from raftkit_core.types.ids import NodeId
 
 NODE_URI = "raftkit:node:"
+LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 NOT_TRUSTED = "its certificate is not trusted"
 EXPIRED = "its certificate has expired"

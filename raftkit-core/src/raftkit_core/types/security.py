@@ -10,6 +10,7 @@ import msgspec
 class Security(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of ``[security]``. Each transport uses what it needs; ``memory:`` uses none.
 
+    - ``secret_file``: file with the cluster's secret, which stands for a CA, ``cert``, ``key`` and an admin token.
     - ``ca``: certificates (PEM, one or several) that sign peers. ``cert`` and ``key``: this node's own.
     - ``clients_cert`` and ``clients_key``: certificate for a separate client listener, for example from a public CA.
       Members cannot use it.
@@ -19,6 +20,7 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
     - ``peer_networks``: networks (``10.0.0.0/8``) that members' addresses must be in; empty: any but link-local.
     """
 
+    secret_file: Path | None = None
     ca: Path | None = None
     cert: Path | None = None
     key: Path | None = None

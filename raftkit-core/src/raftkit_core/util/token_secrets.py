@@ -14,6 +14,15 @@ PREFIX = "raftkit_"
 """Start of every token, so that scanners for leaked secrets find them."""
 
 
+class Hidden(str):
+    """Text that ``repr`` hides, because error trackers report the local variables of every frame."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "'***'"
+
+
 def new_secret() -> str:
     return PREFIX + secrets.token_urlsafe(32)
 

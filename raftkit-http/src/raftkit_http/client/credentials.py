@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
 from urllib.parse import quote
 
 from raftkit_core.errors import AccessDenied, ConfigError, RaftError
 from raftkit_core.util.text_files import read_text
-from raftkit_core.util.token_secrets import refuse_secret_as_path
+from raftkit_core.util.token_secrets import Hidden, refuse_secret_as_path
 from raftkit_http.protocol.schema import GROUP_HEADER
 from raftkit_http.protocol.tls import ca_context, file_stamp
 
@@ -26,17 +27,10 @@ logger = logging.getLogger("raftkit_http.client")
 TOKEN_CHARS_MAX = 4096
 
 
-class _Secret(str):
-    """Text that ``repr`` hides, because error trackers report the local variables of every frame."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return "'***'"
-
-
 class Credentials:
     """The token, the group and the TLS context of one client. Thread-safe.
+
+    ``secrets`` give the token unless there is another, and their CAs are trusted beside those in ``ca``.
 
     Raises: ConfigError if the token or a file cannot be used.
     """
@@ -44,6 +38,7 @@ class Credentials:
     def __init__(
         self,
         *,
+        secrets: Sequence[str] = (),
         token: str | None = None,
         token_file: Path | str | None = None,
         ca: Path | str | None = None,
@@ -57,14 +52,23 @@ class Credentials:
         self._group = {} if group is None else {GROUP_HEADER: quote(group, safe="")}
         self._token = None if token is None else _checked(token, "the token")
         self._token_file = None if token_file is None else _FollowedFile(Path(token_file), _read_token)
-        self._system_tls = ca_context(None) if need_tls and ca is None else None
-        self._ca_file = _FollowedFile(Path(ca), ca_context) if need_tls and ca is not None else None
+        self._fixed_tls: ssl.SSLContext | None = None
+        make_tls: Callable[[Path | None], ssl.SSLContext] = ca_context
+        if secrets:  # imported only now, to keep commands fast
+            from raftkit_core.admin.secret_keys import keys_of
+            from raftkit_http.protocol.secret_tls import secret_context
+
+            self._token = self._token or keys_of(secrets[0]).token
+            make_tls = partial(secret_context, secrets)
+        if need_tls and ca is None:
+            self._fixed_tls = make_tls(None)
+        self._ca_file = _FollowedFile(Path(ca), make_tls) if need_tls and ca is not None else None
 
     def token(self) -> str | None:
         return self._token if self._token_file is None else self._token_file.content()
 
     def tls(self) -> ssl.SSLContext | None:
-        return self._system_tls if self._ca_file is None else self._ca_file.content()
+        return self._fixed_tls if self._ca_file is None else self._ca_file.content()
 
     def tls_for(self, url: str) -> ssl.SSLContext | None:
         """The context for a connection to ``url``; None if that has no TLS. A client that was given only ``http:``
@@ -72,13 +76,13 @@ class Credentials:
         without CAs."""
         if not url.startswith(("https:", "wss:")):
             return None
-        if self._ca_file is None and self._system_tls is None:
-            self._system_tls = ca_context(None)
+        if self._ca_file is None and self._fixed_tls is None:
+            self._fixed_tls = ca_context(None)
         return self.tls()
 
     def headers(self, *, has_token: bool = True) -> dict[str, str]:
         token = self.token() if has_token else None
-        return self._group | ({} if token is None else {"Authorization": _Secret(f"Bearer {token}")})
+        return self._group | ({} if token is None else {"Authorization": Hidden(f"Bearer {token}")})
 
     @property
     def group(self) -> str | None:
@@ -137,4 +141,4 @@ def _checked(token: str, what: str) -> str:
         raise ConfigError(f"{what} must be text", hint="name a file as token_file")
     if not (token.isascii() and token.isprintable() and 0 < len(token) <= TOKEN_CHARS_MAX):
         raise ConfigError(f"{what} must be printable ASCII without line breaks")
-    return _Secret(token)
+    return Hidden(token)

@@ -18,6 +18,7 @@ from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_size_bytes
+from raftkit_core.util.cluster_secrets import read_secrets
 from raftkit_core.util.hosts import is_loopback
 from raftkit_core.util.token_secrets import refuse_secret_as_path
 
@@ -65,6 +66,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
     ``advertise`` is None if the listen address is advertised. ``clients`` is None if clients use the same address as
     peers. ``snapshot_rate`` limits all snapshots that this node sends together, in bytes per second.
     ``etcd_api`` also serves etcd's v3 JSON API to clients. ``default_group`` serves the requests that name no group.
+    ``secrets`` are those of the cluster, if it has any.
     """
 
     listen: Address
@@ -75,12 +77,13 @@ class HttpSettings(msgspec.Struct, frozen=True):
     snapshot_rate: int | None = None
     etcd_api: bool = False
     default_group: str = DEFAULT_GROUP
+    secrets: tuple[str, ...] = ()
 
     @classmethod
-    def parse(cls, url: str, security: Security | None = None) -> HttpSettings:
+    def parse(cls, url: str, security: Security | None = None, secrets: tuple[str, ...] = ()) -> HttpSettings:
         """Parse ``https://host:port?advertise=https://name:port&clients=https://host:port&insecure=true``.
 
-        Port 0 lets the system choose.
+        Port 0 lets the system choose. Without ``secrets``, it reads those in ``security.secret_file``.
 
         Raises:
             BadAdapterUrl: the URL cannot be read.
@@ -94,6 +97,8 @@ class HttpSettings(msgspec.Struct, frozen=True):
         security = Security() if security is None else security
         for name in ("ca", "cert", "key", "clients_cert", "clients_key", "tokens"):
             refuse_secret_as_path(getattr(security, name) or "", f"Security.{name}")
+        if not secrets and security.secret_file is not None:
+            secrets = read_secrets(security.secret_file, "[security] secret_file")
         if _read_flag(options, "insecure"):
             security = msgspec.structs.replace(security, insecure=True)
 
@@ -109,6 +114,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
             snapshot_rate=_read_rate(options.get("snapshot_rate")),
             etcd_api=_read_flag(options, "etcd_api"),
             default_group=options.get("default_group", DEFAULT_GROUP),
+            secrets=secrets,
         )
         settings._check()
         return settings
@@ -128,6 +134,8 @@ class HttpSettings(msgspec.Struct, frozen=True):
     def _check(self) -> None:
         if not self.default_group:
             raise BadAdapterUrl("the option default_group of the network URL names no group")
+        if self.secrets:
+            self._check_beside_secret()
         if self.advertise_clients is not None and self.clients is None:
             raise ConfigError("advertise_clients has no meaning without clients=…: a second listener for them")
         for listen, advertise, name in (
@@ -143,6 +151,18 @@ class HttpSettings(msgspec.Struct, frozen=True):
         except ValueError as error:
             raise ConfigError(f"[security] peer_networks: {error}", hint='write ["10.0.0.0/8"]') from None
 
+    def _check_beside_secret(self) -> None:
+        if self.listen.scheme != "https":
+            raise ConfigError(
+                f"a secret is given, but {self.listen.url} is not https://",
+                hint="write https:// in the network URL and in the members' addresses, or leave the secret out",
+            )
+        if self.security.cert is not None or self.security.key is not None:
+            raise ConfigError(
+                "a secret is given together with cert or key",
+                hint="a node with a secret issues its own certificate: leave out either the secret, or cert and key",
+            )
+
     def _check_exposure(self, listen: Address) -> None:
         """Refuse an address that other machines can reach without authentication, because a node trusts its peers."""
         security = self.security
@@ -151,11 +171,11 @@ class HttpSettings(msgspec.Struct, frozen=True):
         if listen.scheme == "http":
             raise ConfigError(
                 f"listening on {listen.host} without TLS would let anyone on that network act as a peer or a client",
-                hint="listen on 127.0.0.1; or use https:// with certificates (raftkit certs dev) and tokens"
-                " (raftkit token new); or, on a network where you trust everybody, add ?insecure=true to the"
+                hint="listen on 127.0.0.1; or use https:// with a secret=, or with certificates (raftkit certs dev) and"
+                " tokens (raftkit token new); or, on a network where you trust everybody, add ?insecure=true to the"
                 " network's URL",
             )
-        if security.tokens is None and (listen is self.clients or self.clients is None):
+        if security.tokens is None and not self.secrets and (listen is self.clients or self.clients is None):
             raise ConfigError(
                 f"listening on {listen.host} without tokens would let anyone on that network act as a client",
                 hint="make one (raftkit token new) and name the file: [security] tokens; or add ?insecure=true to the"
@@ -177,11 +197,13 @@ class HttpSettings(msgspec.Struct, frozen=True):
             needed += ["cert", "key"]
         if self.listen.scheme == "https":
             needed += ["ca", "cert", "key"]
-        missing = [name for name in dict.fromkeys(needed) if getattr(security, name) is None]
+        derived = ("ca", "cert", "key") if self.secrets else ()
+        missing = [name for name in dict.fromkeys(needed) if getattr(security, name) is None and name not in derived]
         if missing:
             raise ConfigError(
                 f"https:// needs {', '.join(missing)}",
-                hint="make them: raftkit certs dev; then name them under [security], or in Security(…)",
+                hint="make them: raftkit certs dev; then name them under [security], or in Security(…)"
+                + ("; or give the cluster's secret=" if "cert" in missing else ""),
             )
         if given and not set(given) & set(needed):
             # With certificates configured, http:// is probably a typo for https://.

@@ -37,6 +37,7 @@ from raftkit_core.util.forks import close_in_children
 from raftkit_core.util.loop_thread import start_in_thread
 from raftkit_core.util.suppression import without_http_spans
 from raftkit_http.protocol.settings import EVERY_ADDRESS
+from raftkit_http.protocol.tls import HANDSHAKE, Handshake
 from raftkit_http.server.connection import Arrivals, GuardedConnection
 from raftkit_http.server.connection_limits import ConnectionSlots
 from raftkit_http.server.descriptors import connections_allowed
@@ -88,6 +89,7 @@ class _Accepted:
         self.host = host
         self.handler = handler
         self.socket = sock
+        self.handshake = Handshake()
         self.opening: asyncio.Task[None] | None = None
         self._accepted_at = asyncio.get_running_loop().time()
         self._unread = 0
@@ -210,6 +212,7 @@ class Listener:
         )
         self._arrivals = Arrivals()
         self._warns_at = float("-inf")
+        self._notes_at = float("-inf")
         self._sockets: list[socket.socket] = []
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -378,7 +381,9 @@ class Listener:
                 connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, SEND_BUFFER_BYTES)
         taking_over = _take_over(connection, accepted.handler, self._tls)
         with without_http_spans():  # the connection's requests inherit it
+            before = HANDSHAKE.set(accepted.handshake)
             accepted.opening = asyncio.Task(taking_over, name="open connection")
+            HANDSHAKE.reset(before)
         accepted.opening.add_done_callback(lambda task: self._opened(accepted, task))
 
     def _opened(self, accepted: _Accepted, opening: asyncio.Task[None]) -> None:
@@ -399,6 +404,10 @@ class Listener:
                     " certificate and key from its settings; a member needs a valid one from the CA",
                     *(accepted.host, error.verify_message),
                 )
+            elif accepted.handshake.has_shown_secret_certificate and opening.get_loop().time() >= self._notes_at:
+                # Not a warning, because a caller that is cancelled does the same.
+                self._notes_at = opening.get_loop().time() + REFUSAL_WARNING_SECONDS
+                logger.info("a caller from %s broke off the TLS handshake; the secrets may differ", accepted.host)
             else:
                 logger.debug("a connection from %s was not opened: %s", accepted.host, error)
         accepted.socket.close()

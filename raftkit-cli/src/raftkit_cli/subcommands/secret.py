@@ -1,0 +1,63 @@
+"""``raftkit secret``: prints what follows from a cluster's secret, for programs that cannot use the secret itself."""
+
+from __future__ import annotations
+
+import click
+
+from raftkit_cli.invocation.credentials import credentials_of, secrets_of
+from raftkit_cli.invocation.endpoints import resolve
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
+from raftkit_core.admin.secret_keys import ca_certificates, keys_of
+from raftkit_core.errors import ConfigError
+
+
+@click.group(cls=SubcommandGroup, name="secret", no_args_is_help=True)
+def secret() -> None:
+    """Print the CA or the admin token of a cluster's secret.
+
+    The secret comes from --secret-file, RAFTKIT_SECRET, a context or a raftkit.toml. No node is asked.
+
+    \b
+    raftkit secret ca --secret-file cluster.secret > ca.pem
+    """
+
+
+@secret.command("ca")
+@pass_invocation
+def print_ca(invocation: Invocation, /) -> None:
+    """Print the CA's certificate, which is not confidential.
+
+    Give it to curl, a browser, or a program that has only a token. With several secrets it prints one for each.
+
+    \b
+    raftkit secret ca --secret-file cluster.secret > ca.pem
+    """
+    text = ca_certificates(_secrets(invocation))
+
+    def human() -> None:
+        for line in text.splitlines():
+            invocation.out.line(line)
+
+    invocation.out.result("secret.ca", {"ca": text}, human)
+
+
+@secret.command("token")
+@pass_invocation
+def print_token(invocation: Invocation, /) -> None:
+    """Print the admin token, for curl or the status page.
+
+    With several secrets it is that of the first.
+
+    \b
+    raftkit secret token --secret-file cluster.secret
+    """
+    token = str(keys_of(_secrets(invocation)[0]).token)
+    invocation.out.result("secret.token", {"token": token}, lambda: invocation.out.line(token))
+
+
+def _secrets(invocation: Invocation) -> tuple[str, ...]:
+    target = resolve(invocation)
+    source = credentials_of(invocation, target).secret or invocation.secret
+    if source is None:
+        raise ConfigError("no secret is given", hint="set RAFTKIT_SECRET, or name its file: --secret-file FILE")
+    return secrets_of(invocation, source)
