@@ -18,7 +18,9 @@ LIMIT_SECONDS = 150
 
 
 def with_free_ports(program: str) -> str:
-    """Return ``program`` with the port of every ``127.0.0.1:PORT`` replaced by a free port."""
+    """Return ``program`` with the port of every ``127.0.0.1:PORT`` replaced by a free port. The pages' machines
+    get such addresses too."""
+    program = re.sub(r"10\.0\.0\.(\d):7401", r"127.0.0.1:740\1", program)
     used = sorted(set(ADDRESS.findall(program)))
     free = dict(zip(used, free_ports(len(used)), strict=True))
     return ADDRESS.sub(lambda found: f"127.0.0.1:{free[found[1]]}", program)
@@ -37,6 +39,7 @@ def command(program: str, folder: Path, *arguments: str) -> tuple[list[str], dic
     (folder / "program.py").write_text(program)
     runner = ["-m", "pytest", "-q", "-p", "no:cacheprovider"] if "def test_" in program else []
     environment = {"PATH": "/usr/bin:/bin", "HOME": str(folder), "PYTHONPATH": str(folder)}
+    environment["RAFTKIT_SECRET"] = "0123456789abcdef" * 4
     words = [sys.executable, "-W", "error", *runner, "program.py", *arguments]
     return words, {"cwd": folder, "text": True, "env": environment}
 

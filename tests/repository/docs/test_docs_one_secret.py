@@ -1,0 +1,139 @@
+"""The pages' clusters with one secret, on machines in network namespaces: the guide to embedding, and Compose."""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from waiting import until
+
+from repository.docs.machines import DOCS, section
+from repository.docs.test_docs_python import saved_files
+from suites.faults import containers
+from suites.faults.namespaces import Namespaces
+
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+
+NODES = ["n1", "n2", "n3"]
+
+
+def shell_blocks(page, title):
+    return re.findall(r"(?ms)^```sh\n(.*?)^```", section(page, title))
+
+
+class Embedded:
+    """Machine n4 is the spare one. Each has a folder with the program and the secret, and nothing else."""
+
+    def __init__(self, network, folder, stack):
+        self.network, self.folder, self.stack, self.running = network, folder, stack, {}
+        _, make_secret, self.starting, self.status, self.rejoin = shell_blocks("guides/embedding.md", "Three machines")
+        self.environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        subprocess.run(["bash", "-ec", make_secret], cwd=folder, check=True)
+        for machine in network.names:
+            (folder / machine).mkdir()
+            program = saved_files()["service.py"]
+            program = program.replace("10.0.0.3", "10.0.0.4") if machine == "n4" else program
+            (folder / machine / "service.py").write_text(self.here(program))
+            (folder / machine / "inventory.py").write_text(saved_files()["inventory.py"])
+            (folder / machine / "cluster.secret").write_text((folder / "cluster.secret").read_text())
+
+    def here(self, text):
+        def address(found):
+            (host,) = self.network.addresses(f"n{found[1]}")
+            return f"[{host}]" if ":" in host else host
+
+        return re.sub(r"10\.0\.0\.(\d)", address, text)
+
+    def start(self, machine, node_id):
+        script = self.starting.replace("python service.py n1", f"exec python service.py {node_id}")
+        with (self.folder / f"{machine}.log").open("a") as log:
+            command = [*self.network.inside(machine), "bash", "-ec", script]
+            node = subprocess.Popen(command, cwd=self.folder / machine, env=self.environment, stdout=log, stderr=log)
+        self.running[machine] = self.stack.enter_context(node)
+        self.stack.callback(node.kill)
+
+    def kill(self, machine):
+        self.running[machine].kill()
+        self.running.pop(machine).wait()
+
+    def type(self, text):
+        script = self.starting.splitlines()[0] + "\n" + self.here(text)
+        command = [*self.network.inside(), "bash", "-ec", script]
+        done = subprocess.run(command, cwd=self.folder, env=self.environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def log(self, machine):
+        return (self.folder / f"{machine}.log").read_text()
+
+    def counts(self, machine):
+        return [int(each) for each in re.findall(r"counts (\d+) bolts", self.log(machine))]
+
+    def count_on(self):
+        before = {machine: len(self.counts(machine)) for machine in self.running}
+        until(lambda: all(len(self.counts(machine)) >= count + 3 for machine, count in before.items()), "more bolts")
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_the_embedded_nodes_hide_a_killed_leader_and_replace_a_machine(family, tmp_path):
+    if reason := containers.why_not():
+        pytest.skip(reason)
+    with Namespaces([*NODES, "n4"], drops=False) as network, ExitStack() as stack:
+        network.use_families(family)
+        site = Embedded(network, tmp_path, stack)
+        for name in NODES:
+            site.start(name, name)
+        site.count_on()
+        leader = json.loads(site.type(site.status.strip() + " --json"))["data"]["leader"]
+        before = {name: len(site.log(name)) for name in NODES if name != leader}
+        site.kill(leader)
+        site.count_on()
+        for name, start in before.items():
+            assert not re.search(r"(?m)^(unknown|not_applied): ", site.log(name)[start:])
+        site.start(leader, leader)
+        site.count_on()
+
+        site.kill("n3")
+        site.start("n4", "n3")
+        until(lambda: site.log("n4"), "the errors of the empty node")
+        site.type(site.rejoin)
+        site.count_on()
+        site.kill("n1")  # so the new machine must vote
+        site.count_on()
+        counts = [count for machine in network.names for count in site.counts(machine)]
+    assert len(set(counts)) == len(counts)
+    assert max(counts) - len(counts) <= 3, "only a killed program may have added a bolt without saying so"
+
+
+def test_the_containers_of_the_compose_file_form_a_cluster(tmp_path):
+    """No engine runs here, so the test starts each service's command in a container of its own making."""
+    if reason := containers.why_not():
+        pytest.skip(reason)
+    compose = (DOCS / "compose.yaml").read_text()
+    (block,) = shell_blocks("operate/containers.md", "Three nodes with Compose")
+    make_secret, _, *typed = block.splitlines()
+    subprocess.run(["bash", "-ec", make_secret], cwd=tmp_path, check=True)
+    variables = [
+        (tmp_path / ".env").read_text().strip(),
+        "=".join(re.search(r"(\w+_ENDPOINTS): (.*)", compose).groups()),
+    ]
+    commands = dict(re.findall(r"(?ms)^  (n\d):\n    <<.*?command: >-\n((?:      [^\n]*\n)+)", compose))
+    assert list(commands) == NODES
+    with Namespaces(NODES, drops=False) as network, ExitStack() as stack:
+        hosts = tmp_path / "hosts"
+        hosts.write_text("127.0.0.1 localhost\n" + "".join(f"{network.address(name)} {name}\n" for name in NODES))
+        nodes = {
+            name: stack.enter_context(containers.Container(network, name, tmp_path, hosts=hosts)) for name in NODES
+        }
+        for name, node in nodes.items():
+            node.start(*commands[name].split(), program=[*variables, *containers.RAFTKIT])
+        inside = shlex.join([*until(nodes["n1"].entrance), *variables])
+        script = "\n".join(typed).replace("docker compose exec n1", inside)
+        done = subprocess.run(["timeout", "200", "bash", "-ec", script], capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr + nodes["n1"].log.read_text()
+        assert all(name in done.stdout for name in (*NODES, "leader"))
