@@ -27,7 +27,8 @@ from raftkit_sqlite.kv_session import table_of
 from raftkit_sqlite.translate import translate
 
 _BUSY_S = 0.1
-_IDLE_CONNECTIONS = 8
+_IDLE_CONNECTIONS = 10
+"""Enough for the spare one and for the eight concurrent reads of a client's frame."""
 _COUNT_ROWS = 20_000
 
 Result = TypeVar("Result")

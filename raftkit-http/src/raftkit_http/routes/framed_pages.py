@@ -27,7 +27,7 @@ from raftkit_http.routes import rights
 
 PAGE_SECONDS = 0.1
 """A page is declined if the state machine takes longer for it."""
-PAGES_AT_ONCE = 16
+PAGES_AT_ONCE = 8
 """So many pages of a frame are read concurrently, because each may wait for a server such as Redis."""
 _TOO_MANY_KEYS = MAX_LIST_KEYS + 1
 _TOO_MANY_BYTES = 4 * FRAMED_RESULT_BYTES
