@@ -9,8 +9,10 @@ from click.testing import CliRunner
 from library_nodes import cluster
 
 from raftkit_cli.main import cli
+from raftkit_cli.remote import row_loader
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import OutcomeUnknown
+from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.routes import methods
 
 pytestmark = [pytest.mark.real_io, pytest.mark.slow]
@@ -86,6 +88,24 @@ async def test_a_bad_line_is_named_before_anything_is_written(tmp_path):
         for words in ["load --each rows.jsonl", "load --each rows rows.jsonl"]:
             assert "< FILE" in (await call(nodes, words, []))[1]
         assert await loaded(nodes) == []
+
+
+async def test_single_rows_are_checked_concurrently_and_the_first_bad_one_is_named(tmp_path, monkeypatch):
+    async def counted(*given):
+        running.append(None)
+        counts.append(len(running))
+        try:
+            await check(*given)
+        finally:
+            running.pop()
+
+    running, counts, check = [], [], HttpClusterClient.check_command
+    monkeypatch.setattr(HttpClusterClient, "check_command", counted)
+    monkeypatch.setattr(row_loader, "BATCH_SECONDS", 60)
+    async with cluster(tmp_path, machine=Guests) as nodes:
+        _, output = await call(nodes, "add --each row", [*lines(70), "{}", *lines(3), "{}", *lines(40)])
+        assert ("line 71: " in output, "nothing was written" in output) == (True, True)
+        assert (max(counts), await loaded(nodes)) == (row_loader.CHECKS_AT_ONCE, [])
 
 
 async def test_files_as_people_save_them_are_read_exactly_or_refused(tmp_path):

@@ -6,6 +6,7 @@ session, so a batch that is sent again after a failover takes effect once.
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import tempfile
 import time
@@ -38,6 +39,9 @@ BATCH_ROWS = 1024
 LOAD_BATCH_BYTES = 256 * 1024
 BATCH_SECONDS = 0.2
 """Batches grow only while they are quicker than this, because other writes wait behind them."""
+CHECKS_AT_ONCE = 32
+"""Rows for a parameter that is not a list are checked concurrently. They are written one at a time, because no row may
+follow one that is refused."""
 
 
 class RowLoader:
@@ -111,8 +115,14 @@ class RowLoader:
         return f"{loaded}; go on with --from-line {first}"
 
     async def _check(self, spool: IO[bytes], client: Any) -> None:
+        async def check(calls: list[dict[str, Any]]) -> None:
+            checks = (client.check_command(self._method, arguments) for arguments in calls)
+            for outcome in await asyncio.gather(*checks, return_exceptions=True):
+                if isinstance(outcome, BaseException):
+                    raise outcome
+
         try:
-            await self._send_all(spool, partial(client.check_command, self._method), "rows checked")
+            await self._send_all(spool, check, CHECKS_AT_ONCE, "rows checked")
         except RaftError as error:
             error.message += "; nothing was written"
             if self._count == 1 and self._reader.unit == "line" and self._batch[0].json.startswith(b"["):
@@ -123,24 +133,29 @@ class RowLoader:
         timeout = max(self._invocation.timeout_s, WRITE_TIMEOUT)
         async with client.open_session() as session:
 
-            async def write(arguments: dict[str, Any]) -> None:
+            async def write(calls: list[dict[str, Any]]) -> None:
+                (arguments,) = calls
                 await session.write(NamedCall(self._method, arguments), timeout=timeout)
 
-            await self._send_all(spool, write, "rows loaded")
+            await self._send_all(spool, write, 1, "rows loaded")
 
-    async def _send_all(self, spool: IO[bytes], send: Callable[[dict[str, Any]], Awaitable[None]], what: str) -> None:
-        """A refused batch has changed nothing. It is halved until it fits, or until one row is to blame."""
+    async def _send_all(
+        self, spool: IO[bytes], send: Callable[[list[dict[str, Any]]], Awaitable[None]], most_calls: int, what: str
+    ) -> None:
+        """``send`` gets the arguments of the calls for a batch of rows. A refused batch has changed nothing. It is
+        halved until it fits, or until one row is to blame."""
         meter = Meter(self._invocation.out)
         done = 0
         position = 0
         size = 1
-        most = BATCH_ROWS if self._takes_batches else 1
+        most = BATCH_ROWS if self._takes_batches else most_calls
         while batch := _read_batch(spool, position, size):
             self._batch = batch
             began = time.monotonic()
             rows = [msgspec.Raw(row.json) for row in batch]
+            values: Sequence[object] = [rows] if self._takes_batches else rows
             try:
-                await send(self._arguments | {self._parameter: rows if self._takes_batches else rows[0]})
+                await send([self._arguments | {self._parameter: value} for value in values])
             except (BadCommand, BadRequest, CommandRejected) as error:
                 if len(batch) == 1:
                     error.message = f"{self._reader.unit} {batch[0].line}: {error.message}"
