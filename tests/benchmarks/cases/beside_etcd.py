@@ -45,6 +45,8 @@ HEADLINES = (
 )
 """The most important rows, which are also compared with the previous release."""
 POSTS = "durable writes: 64 connections, JSON by POST"
+MANY_KEYS = "linearizable reads of three keys at one revision"
+KEYS = ("k", "l", "m")
 PUT = {"put": {"key": "k", "value": VALUE.decode()}}
 
 
@@ -120,15 +122,18 @@ async def post(cluster: Servers | Etcd, path: str, document: object, seconds: fl
 
 
 async def reads(pace: Pace) -> list[Row]:
-    from aetcd.rpc import RangeRequest
+    from aetcd.rpc import RangeRequest, RequestOp, TxnRequest
+
+    async def many_from_python(client: Any) -> None:
+        await client.transaction([], [client.transactions.get(key.encode()) for key in KEYS], [])
 
     rows = []
     async with _on_both_logs() as clusters, etcd_cluster() as etcd:
         for servers in clusters.values():
             async with Client([await servers.leader()]) as ours:
-                await ours.kv_put("k", VALUE)
+                await asyncio.gather(*(ours.kv_put(key, VALUE) for key in KEYS))
         async with etcd.python_clients(1) as (theirs,):
-            await theirs.put(b"k", VALUE)
+            await asyncio.gather(*(theirs.put(key.encode(), VALUE) for key in KEYS))
         for load in LOADS:
             contenders = {
                 **_on_each(clusters, RAFTKIT, with_clients, load, lambda client: client.kv_get("k")),
@@ -136,7 +141,13 @@ async def reads(pace: Pace) -> list[Row]:
                 NATIVE: partial(_natively, etcd, load, "Range", RangeRequest(key=b"k")),
             }
             rows += await with_checkpoints(f"linearizable reads: {load.name}", contenders, pace)
-    return rows
+        many = TxnRequest(success=[RequestOp(request_range=RangeRequest(key=key.encode())) for key in KEYS])
+        contenders = {
+            **_on_each(clusters, RAFTKIT, with_clients, MANY_CALLERS, lambda client: client.kv_get_many(KEYS)),
+            PYTHON: partial(with_aetcd, etcd, MANY_CALLERS, many_from_python),
+            NATIVE: partial(_natively, etcd, MANY_CALLERS, "Txn", many),
+        }
+        return rows + await with_checkpoints(f"{MANY_KEYS}: {MANY_CALLERS.name}", contenders, pace)
 
 
 async def locks(pace: Pace) -> list[Row]:
