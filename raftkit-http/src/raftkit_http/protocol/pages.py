@@ -1,4 +1,5 @@
-"""*Pages* in a ``reads`` frame: ranges of keys, the parts of a list of keys, and an ``If`` that reads single keys."""
+"""The queries of ``kv/1`` in a ``reads`` frame: calls for leases, and *pages*. A page is a range of keys, a part of a
+list of keys, or an ``If`` that reads single keys."""
 
 from __future__ import annotations
 
@@ -9,12 +10,18 @@ import msgspec
 from raftkit_core.errors import NetworkError
 from raftkit_core.kv.ranges import has_filters, is_in_key_order
 from raftkit_core.types.decoding import DECODE_ERRORS
-from raftkit_core.types.keys import If, IfResult, Range, RangeResult
+from raftkit_core.types.keys import If, IfResult, LeaseStatus, Range, RangeResult
 from raftkit_core.types.kv import KeyValue
 from raftkit_core.types.text import as_text
-from raftkit_http.protocol.schema import MAX_LIST_KEYS, MAX_SAFE_INT, ListAnswer, QueryResult
+from raftkit_http.protocol.schema import MAX_LIST_KEYS, MAX_SAFE_INT, LeaseId, ListAnswer, QueryResult
 
 _RANGE_TAG, _LIST_TAG, _IF_TAG = map(msgspec.msgpack.encode, ("range", "list", If.__struct_config__.tag))
+_RENEWAL_TAG, _QUESTION_TAG = map(msgspec.msgpack.encode, ("keep-alive", "lease"))
+_OPERATIONS = {
+    _RANGE_TAG: "POST /v1/range",
+    _RENEWAL_TAG: "POST /v1/leases/keep-alive",
+    _QUESTION_TAG: "GET /v1/leases/{id}",
+}
 
 
 class ListPage(msgspec.Struct, frozen=True, tag="list", array_like=True):
@@ -23,6 +30,18 @@ class ListPage(msgspec.Struct, frozen=True, tag="list", array_like=True):
     prefix: str
     limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_LIST_KEYS)]
     after: str | None
+
+
+class LeaseRenewal(msgspec.Struct, frozen=True, tag="keep-alive", array_like=True):
+    """``POST /v1/leases/keep-alive``. Result: ``LeaseStatus``."""
+
+    id: LeaseId
+
+
+class LeaseQuestion(msgspec.Struct, frozen=True, tag="lease", array_like=True):
+    """``GET /v1/leases/{id}``, without keys. Result: ``LeaseStatus``."""
+
+    id: LeaseId
 
 
 class Listed(msgspec.Struct, frozen=True):
@@ -38,10 +57,10 @@ class Listed(msgspec.Struct, frozen=True):
         return cls([item.to_key_value() for item in answer.items], answer.more, answer.revision, answer.cluster_id)
 
 
-Result = TypeVar("Result", RangeResult, Listed, IfResult)
+Result = TypeVar("Result", RangeResult, Listed, IfResult, LeaseStatus)
 
 
-def encode_page(page: Range | ListPage | If) -> bytes | None:
+def encode_page(page: Range | ListPage | If | LeaseRenewal | LeaseQuestion) -> bytes | None:
     """None if ``page`` cannot be encoded; the POST then says why."""
     try:
         return msgspec.msgpack.encode(page, enc_hook=as_text)
@@ -74,6 +93,12 @@ def is_page(query: bytes) -> bool:
     return query.startswith((_RANGE_TAG, _LIST_TAG, _IF_TAG), 1)
 
 
-def is_range(query: object) -> bool:
-    """Whether a query of a frame is an encoded :class:`Range`. Its first byte is the length of the array."""
-    return type(query) is bytes and query.startswith(_RANGE_TAG, 1)
+def is_lease_call(query: bytes) -> bool:
+    return query.startswith((_RENEWAL_TAG, _QUESTION_TAG), 1)
+
+
+def operation_of(query: object) -> str:
+    """The method and route of the HTTP request that does the same as a query of a frame."""
+    if type(query) is bytes and len(query) > 1:  # an array's length, then its tag as a short text
+        return _OPERATIONS.get(query[1 : 2 + (query[1] & 0x1F)], "POST /v1/read")
+    return "POST /v1/read"

@@ -80,7 +80,7 @@ class Pages:
         return await (self._range(query) if isinstance(query, Range) else self._if(query))
 
     @staticmethod
-    def fields_of(result: RangeResult | Listed | IfResult) -> dict[str, Any]:
+    def fields_of(result: msgspec.Struct) -> dict[str, Any]:
         return {"result_b64": _encode(result)}
 
     async def _range(self, query: Range) -> RangeResult:
