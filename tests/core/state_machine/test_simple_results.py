@@ -1,10 +1,12 @@
 """Each caller of a ``SimpleStateMachine`` gets the result of its own command, even if that is a part of the state."""
 
 import asyncio
+from collections import OrderedDict, defaultdict, deque
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from types import MappingProxyType
+from typing import NamedTuple
 
 import msgspec
 import pytest
@@ -125,6 +127,25 @@ def test_a_copy_does_not_convert_the_fields_of_a_struct_again(copy_of):
     price.notes.append("later")
     [copy] = bill.prices["tea"]
     assert (copy.cents, copy.euros, copy.notes) == (200, 2, [])
+
+
+class Offer(NamedTuple):
+    price: Price
+
+
+@pytest.mark.parametrize(
+    ("wrap", "place"),
+    [
+        (Offer, 0),
+        (lambda price: deque([price], 3), 0),
+        (lambda price: OrderedDict(tea=price), "tea"),
+        (lambda price: defaultdict(list, tea=price), "tea"),
+    ],
+)
+def test_a_struct_in_another_container_is_not_converted_again(wrap, place):
+    copy = local_copy(result := wrap(Price(2)))
+    assert repr(copy) == repr(result)
+    assert copy[place] is not result[place]
 
 
 def test_a_result_with_a_cycle_is_copied():

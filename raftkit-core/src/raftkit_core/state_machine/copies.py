@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict, defaultdict, deque
 from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import fields, is_dataclass
@@ -30,6 +31,16 @@ def _copy_of(value: Any) -> Any:
         return kind(value if PLAIN_TYPES.issuperset(map(type, value)) else map(_copy_of, value))
     if kind is dict:
         return {key: _copy_of(each) for key, each in value.items()}
+    if kind is set or kind is frozenset:
+        return kind(map(_copy_of, value))
+    if kind is deque:
+        return deque(map(_copy_of, value), value.maxlen)
+    if isinstance(value, tuple) and hasattr(kind, "_make"):  # a named tuple
+        return kind._make(map(_copy_of, value))
+    if kind is defaultdict or kind is OrderedDict:
+        mapping = copy(value)
+        mapping.update(_copy_of(dict(value)))
+        return mapping
     if isinstance(value, msgspec.Struct):
         made = copy(value)
         for name in value.__struct_fields__:
