@@ -11,11 +11,11 @@ from seeding import seeds
 from raftkit_core.errors import Compacted
 from raftkit_core.kv import watch as watching
 from raftkit_core.kv.ranges import text_bounds
-from raftkit_core.kv.watch import ChangeRing, KvWatch, RangeWatch, take_at_most
+from raftkit_core.kv.watch import ChangeRing, KvWatch, RangeWatch, has_large_revision, take_at_most
 from raftkit_core.services import watch_resume
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.simulation.kv_model import KvModel, RandomCommands
-from raftkit_core.types.keys import KeyRange
+from raftkit_core.types.keys import DeleteRange, KeyRange
 from raftkit_core.types.kv import Put, Transaction
 from raftkit_core.util.profiling import profiled
 
@@ -98,6 +98,20 @@ async def test_watches_that_are_behind_take_turns_with_other_tasks():
     await asyncio.sleep(0)
     assert 0 < sum(task.done() for task in tasks) <= 8
     assert [len(events) for events in await asyncio.gather(*tasks)] == [20] * 100
+
+
+@pytest.mark.parametrize(("prefix", "at_once"), [("k", 1), ("k00001", 8)])
+async def test_a_large_revision_costs_a_whole_turn_only_those_who_get_much_of_it(prefix, at_once):
+    apply = Applying()
+    apply.fill(1100)
+    watches = [KvWatch(apply.ring, prefix, apply.index + 1) for _ in range(20)]
+    apply(DeleteRange(KeyRange.of_prefix("k")))
+    assert has_large_revision(watches[0]) is (at_once == 1)
+    tasks = [asyncio.ensure_future(watch.take()) for watch in watches]
+    await asyncio.sleep(0)
+    assert sum(task.done() for task in tasks) == at_once
+    await asyncio.gather(*tasks)
+    assert not has_large_revision(watches[0])
 
 
 @pytest.mark.parametrize(("sizes", "takes"), [([30] * 5, [3, 2]), ([30, 500, 30], [1, 1, 1]), ([30, (60, 60)], [1, 2])])
