@@ -74,6 +74,7 @@ SEARCHES = [
     classes(100, "edited_programs", "against_plain_python", "copier"),
     classes(40, "leader_programs", "queries_beside_writes", "rows"),
     classes(8, "indexes_against_a_scan", "indexes_in_batches", "random_edits"),
+    seeded(("clients", "classes"), 6, "core/replicated/test_watched_queries.py"),
     classes(3, "exact_values", "quick_ways", "upgrades"),
     seeded(
         ("classes",), 4, *(f"core/services/leader_runs/test_{name}.py" for name in ("under_faults", "whole_records"))

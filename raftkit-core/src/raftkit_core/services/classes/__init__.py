@@ -5,7 +5,7 @@
 - ``queries`` decides whether a query runs in the event loop or in a thread.
 - ``short_queries`` runs the queries of one frame after one confirmation.
 - ``lone_queries`` runs a single quick query without a task.
-- ``watched_queries`` checks all watched queries in one task.
+- ``watched_queries`` runs a watched query again when something that it has read has changed.
 - ``data`` serves exports, the change feed and corrections.
 - ``edits`` prepares nodes for an edit of the class.
 - ``leader_runs/`` decides when the leader runs the commands.
