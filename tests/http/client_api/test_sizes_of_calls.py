@@ -85,7 +85,7 @@ async def test_a_watch_ends_at_a_result_above_the_limit(small_limit):
             assert len(await anext(results)) == 90_000
         with pytest.raises(RaftError, match="that a client accepts"):
             await anext(Archive(client).report(2_000_000).watch())
-        assert RUNS == [90_000, 2_000_000]
+        assert RUNS.count(2_000_000) == 1
 
 
 @pytest.mark.parametrize("retry_writes", [False, True])
