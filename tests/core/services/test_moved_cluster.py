@@ -15,6 +15,7 @@ from raftkit_core import Node, hookimpl, open_raft
 from raftkit_core.errors import ChangeMembershipError, StoreInUse
 from raftkit_core.network.memory import MemoryHub, MemoryNetworkFactory
 from raftkit_core.node.raft import Raft
+from raftkit_core.services import member_checks, moved_cluster
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.testing.virtual_time import VirtualClock
 from raftkit_core.types.kv import Get, Put
@@ -228,6 +229,61 @@ async def test_a_lone_node_at_an_unrecorded_address_serves_but_gets_no_voter(giv
         assert refused.value.hint.endswith("raftkit member rejoin n1 --url memory:places/n1-new")
         await first.change_membership(SetNodes(members("new", ["n1"])))
         await first.change_membership(["n1", "n2"])
+
+
+def on_loopback(monkeypatch: pytest.MonkeyPatch, *places: str) -> None:
+    for module in (member_checks, moved_cluster):
+        monkeypatch.setattr(module, "is_on_this_machine", lambda address: address.endswith(places))
+
+
+async def listening_on_all_addresses(places: Places, monkeypatch: pytest.MonkeyPatch, given: str) -> Raft:
+    """Restart the lone node so that it answers at its old address and at its new one, which it advertises."""
+    await places.stop("n1-old")
+    raft = await places.start("n1-new", given=given, alone=True)
+    who_answers = raft._core.peers.who_answers
+
+    def at_either(node_id: str, node: Node, timeout: float) -> Any:
+        return who_answers(node_id, members("new")[node_id] if node_id == "n1" else node, timeout)
+
+    monkeypatch.setattr(raft._core.peers, "who_answers", at_either)
+    await asyncio.sleep(100)
+    return raft
+
+
+async def test_a_lone_node_that_leaves_loopback_records_that_although_it_still_answers_there(monkeypatch) -> None:
+    on_loopback(monkeypatch, "n1-old")
+    async with lone_node() as places:
+        first = await listening_on_all_addresses(places, monkeypatch, "new")
+        assert addresses(first) == {"new"}
+        await grow(places, first)
+
+
+async def test_a_lone_node_that_is_still_recorded_on_loopback_gets_no_voter_on_another_host(monkeypatch) -> None:
+    on_loopback(monkeypatch, "n1-old")
+    async with lone_node() as places:
+        first = await listening_on_all_addresses(places, monkeypatch, "old")
+        with pytest.raises(ChangeMembershipError, match="could not call n1"):
+            await grow(places, first)
+        on_loopback(monkeypatch, "n1-old", "n2-new")
+        await first.change_membership(["n1", "n2"])
+
+
+@pytest.mark.parametrize("is_proxy", [False, True])
+async def test_an_outdated_initial_cluster_does_not_replace_the_silent_address_of_a_lone_node(is_proxy, monkeypatch):
+    """The node advertises its public address, or listens on loopback behind a proxy that is not up yet."""
+    async with lone_node() as places:
+        await places.stop("n1-old")
+        first = await places.start("n1-old")
+        await first.wait(20).any_leader()
+        await first.change_membership(SetNodes(members("public", ["n1"])))
+        await places.stop("n1-old")
+        if is_proxy:
+            on_loopback(monkeypatch, "n1-old")
+        else:
+            monkeypatch.setattr(moved_cluster, "address_of", lambda network: members("public")["n1"])
+        first = await places.start("n1-old", given="old", alone=True)
+        await asyncio.sleep(100)
+        assert addresses(first) == {"public"}
 
 
 async def test_a_member_that_moves_keeps_its_address_for_clients() -> None:

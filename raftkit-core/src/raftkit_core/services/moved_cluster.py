@@ -10,14 +10,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Protocol
 
+from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.network.shared import address_of
 from raftkit_core.runtime.views import LogView, PeersView
 from raftkit_core.services.store_identity import Identity, in_use
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
 from raftkit_core.types.messages import HelloResponse
+from raftkit_core.util.hosts import is_on_this_machine
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -34,10 +37,11 @@ class _View(LogView, PeersView, Protocol):
 class MovedCluster:
     """Detects, on one node, that all members of its cluster have new addresses, and switches to them."""
 
-    def __init__(self, core: _View, identity: Identity, canonical: Callable[[Node], Node]) -> None:
+    def __init__(self, core: _View, identity: Identity, network: RaftNetworkFactory) -> None:
         self._core = core
         self._identity = identity
-        self._canonical = canonical
+        self._network = network
+        self._canonical = network.canonical
 
     async def find(self, given: Mapping[NodeId, Node]) -> None:
         """Return once the membership has the members' current addresses. They may have been there already, arrive from
@@ -64,9 +68,20 @@ class MovedCluster:
             await asyncio.sleep(pause)
             if engine.effective.voter_ids != (engine.config.id,) or not self._names_new_addresses(given):
                 return
+            if self._is_outdated(given[engine.config.id]):
+                return
             self._core.check_running()
             if await self._try_move(given):
                 return
+
+    def _is_outdated(self, given: Node) -> bool:
+        """Whether this node's recorded address is better than ``given``, even if it is silent. A node cannot always
+        call itself at its public address, as behind NAT or before its name resolves."""
+        engine, own = self._core.engine, address_of(self._network)
+        recorded = self._canonical(engine.effective.nodes[engine.config.id]).peer
+        if own is not None and self._canonical(own).peer == recorded:
+            return True
+        return is_on_this_machine(given.peer) and not is_on_this_machine(recorded)
 
     def _names_new_addresses(self, given: Mapping[NodeId, Node]) -> bool:
         """Whether ``given`` has a new address for every member."""
@@ -86,9 +101,13 @@ class MovedCluster:
         nodes = {node_id: given[node_id].with_store_of(node) for node_id, node in members.nodes.items()}
         before, after = await asyncio.gather(self._hello_responses(members.nodes), self._hello_responses(nodes))
         if config.id in before and before[config.id].store_id == config.store_id:
-            if before[config.id].start == self._identity.start:
+            former = members.nodes[config.id].peer
+            if before.pop(config.id).start != self._identity.start:
+                raise in_use(config.id, f"another process answers at {former}")
+            # A sole voter that has begun to listen on all addresses still answers on loopback.
+            leaves_loopback = is_on_this_machine(former) and not is_on_this_machine(nodes[config.id].peer)
+            if not leaves_loopback or members.voter_ids != (config.id,):
                 return True  # this node has not moved
-            raise in_use(config.id, f"another process answers at {members.nodes[config.id].peer}")
         there = [node_id for node_id, response in after.items() if nodes[node_id].store_id in (None, response.store_id)]
         is_here = config.id in after and after[config.id].start == self._identity.start
         if before or not is_here or not members.is_quorum(there):
