@@ -73,8 +73,10 @@ def as_plain_file(name: str) -> Iterator[Path]:
 
 
 def temporary_folder() -> str:
-    """The folder for large temporary files."""
-    return os.environ.get("TMPDIR") or (_ON_DISK if os.access(_ON_DISK, os.W_OK) else tempfile.gettempdir())
+    """The folder for large temporary files. If there is none, only its use fails."""
+    with suppress(FileNotFoundError):
+        return os.environ.get("TMPDIR") or (_ON_DISK if os.access(_ON_DISK, os.W_OK) else tempfile.gettempdir())
+    return _ON_DISK
 
 
 def _is_gzip(name: str) -> bool:
