@@ -80,9 +80,23 @@ def test_a_backup_is_restored_into_the_folder_of_a_lost_log(raftkit, keeper):
     for path in FOLDER.glob("raft.db*"):
         path.unlink()
     assert "raftkit snapshot restore" in refusal(raftkit, settings("n1.toml"))["hint"]
-    raftkit.json("snapshot", "restore", "saved", "-c", "n1.toml", "--network", f"{NETWORK}/n1", "--yes", endpoint=None)
+    restore = ("snapshot", "restore", "saved", "-c", "n1.toml", "--network", f"{NETWORK}/n1", "--yes")
+    assert "--storage URL" in raftkit.json(*restore, code=9, endpoint=None)["error"]["hint"]
+    raftkit.json(*restore, "--storage", "segments:log", endpoint=None)
     with open_raft(config_file="n1.toml") as raft:
         assert raft.kv_get("k0", timeout=30).value == b"v"
+
+
+@pytest.mark.parametrize("restore", [("snapshot", "restore", "saved"), ("storage", "restore", "n1.backup")])
+def test_no_restore_begins_a_log_in_the_folder_of_another(raftkit, keeper, restore):
+    keeper.make("n1", snapshot=Path("saved").absolute())
+    raftkit.json("storage", "backup", "n1.backup", "--id", "n1", endpoint=None)
+    shutil.rmtree(FOLDER)
+    write(storage="sqlite:orders.db")
+    assert "move it away" in raftkit.json(*restore, "--id", "n1", "--yes", code=9, endpoint=None)["error"]["hint"]
+    assert read(storage="sqlite:orders.db") == b"the value"
+    FOLDER.rename("kept")
+    raftkit.json(*restore, "--id", "n1", "--yes", endpoint=None)
 
 
 def test_a_node_that_names_only_its_snapshots_finds_its_log_in_the_working_directory():
@@ -157,6 +171,23 @@ def test_scrub_rewrites_kv_db(raftkit):
     said = raftkit("storage", "scrub", str(asyncio.run(delete())), "--id", "n1").stdout
     assert "log, snapshots and state machine" in said
     assert not [path for path in FOLDER.rglob("*") if path.is_file() and b"the secret" in path.read_bytes()]
+
+
+def test_scrub_has_a_way_past_a_kv_db_that_the_node_has_given_up(raftkit):
+    async def go_on_in_memory():
+        async with open_raft("n1", network=NETWORK) as raft:
+            index = (await raft.kv_delete("key", timeout=30)).revision
+            raft.trigger().snapshot()
+            await raft.wait(30).metrics(lambda now: now.snapshot is not None and now.snapshot.index >= index)
+            return index
+
+    write(state_machine="sqlite-kv")
+    scrub = ("storage", "scrub", str(asyncio.run(go_on_in_memory())), "--id", "n1")
+    said = " ".join(raftkit(*scrub).stderr.split())
+    assert "kv.db is taken for the file of sqlite-kv" in said
+    assert "move its old file away" in said
+    (FOLDER / "kv.db").rename("old.db")
+    raftkit.json(*scrub)
 
 
 def test_a_node_without_its_durable_state_machine_is_told_to_name_it(keeper):

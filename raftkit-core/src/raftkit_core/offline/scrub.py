@@ -40,6 +40,7 @@ async def scrub_store(store: OfflineStore, machine: RaftStateMachine, context: A
             parts["state machine"] = machine
             await machine.open(context)
             if index_of((await machine.applied_state()).applied) < last.index:
+                hint += "; if it has given up this state machine, move its old file away, which has deleted values too"
                 raise StorageError(f"the state of {node_id} is older than its snapshot", subject="snapshot", hint=hint)
         state = await fit_log_to_snapshot(store.log, snapshot, await store.log.read_state(), node_id)
         if index_of(state.last_purged) < last.index:
