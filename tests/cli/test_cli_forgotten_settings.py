@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkit_core import Node, open_raft
+from raftkit_core import Node, hookimpl, open_raft
 from raftkit_core.errors import ConfigError, StoreLostWrites
+from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
 
 pytestmark = pytest.mark.slow
 
@@ -36,13 +37,16 @@ async def is_pristine(raft):
     return raft.is_pristine
 
 
-def refusal(raftkit, file):
+def refusal(raftkit, file, *, check_warns=False):
     """A program, ``config check`` and ``node run`` refuse alike, and create nothing. Returns the commands' error."""
     before = set(Path().rglob("*"))
     with pytest.raises(ConfigError) as refused:
         read(config_file=file)
-    checked = raftkit.json("config", "check", file, code=9)["error"]
-    assert checked == raftkit.json("node", "run", "-c", file, code=9, endpoint=None)["error"]
+    checked = raftkit.json("node", "run", "-c", file, code=9, endpoint=None)["error"]
+    if check_warns:  # it cannot know the node's flags and working directory
+        assert any(checked["message"] in each for each in raftkit.json("config", "check", file)["data"]["warnings"])
+    else:
+        assert checked == raftkit.json("config", "check", file, code=9)["error"]
     assert checked["message"].replace(f"{Path.cwd()}/", "") == refused.value.message.replace(f"{Path.cwd()}/", "")
     assert set(Path().rglob("*")) == before
     return checked
@@ -101,8 +105,23 @@ def test_no_restore_begins_a_log_in_the_folder_of_another(raftkit, keeper, resto
 
 def test_a_node_that_names_only_its_snapshots_finds_its_log_in_the_working_directory():
     file = settings("etc/n1.toml", more='[storage]\nsnapshots = "file:kept"')
-    write(config_file=file, storage="sqlite:raft.db")
+    for storage in (None, "sqlite:raft.db"):
+        with pytest.raises(ConfigError, match="names no data_dir"):
+            read(config_file=file, storage=storage)
+    write(config_file=file, storage="sqlite:raft.db", data_dir=".")
     assert read(config_file=file) == b"the value"
+
+
+def test_a_node_whose_storage_keeps_the_snapshots_needs_no_folder():
+    class Plugin:
+        @hookimpl
+        def raftkit_register_storage(self, registry):
+            registry.add("disk", lambda *_: MemoryLogStorage(disk), snapshots=lambda *_: MemorySnapshotStorage(disk))
+
+    disk = MemoryDisk("n1")
+    options = {"config_file": settings("etc/n1.toml"), "storage": "disk:n1", "plugins": [Plugin()]}
+    write(**options)
+    assert read(**options) == b"the value"
 
 
 # --- the data folder --------------------------------------------------------------------------------------------------
@@ -111,7 +130,7 @@ def test_a_node_that_names_only_its_snapshots_finds_its_log_in_the_working_direc
 @pytest.mark.parametrize("more", ["", '[storage]\nurl = "sqlite:n1.db"'])
 def test_a_file_elsewhere_gets_no_new_default_folder_but_keeps_the_one_that_it_has(raftkit, more):
     file = settings("etc/n1.toml", more=more)
-    assert "absolute path in [node] data_dir" in refusal(raftkit, file)["hint"]
+    assert "absolute path in [node] data_dir" in refusal(raftkit, file, check_warns=True)["hint"]
     write(config_file=file, data_dir=FOLDER)
     assert read(config_file=file) == b"the value"
     raftkit.json("config", "check", file)
@@ -122,7 +141,7 @@ def test_a_file_in_the_working_directory_gets_the_default_folder(raftkit, monkey
     monkeypatch.chdir("etc")
     write(config_file=file)
     monkeypatch.chdir("..")
-    refusal(raftkit, str(file))
+    refusal(raftkit, str(file), check_warns=True)
 
 
 @pytest.mark.parametrize("path", ["${DATA}/n1", "/srv/$USER"])

@@ -30,6 +30,7 @@ from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
+from urllib.parse import unquote
 
 import msgspec
 
@@ -212,7 +213,7 @@ def data_dir_of(file: NodeFile, node_id: str, storage: object) -> Path:
     has_log_elsewhere = storage is not None and not (isinstance(storage, str) and _RELATIVE_URL.match(storage))
     if has_log_elsewhere or os.path.lexists(folder):
         return folder
-    if file.data_dir is None and home.resolve() != Path.cwd().resolve():
+    if file.data_dir is None and _is_elsewhere(file):
         raise ConfigError(
             f"{file.origin} names no data_dir, and the working directory has no {folder}",
             hint=f"write the folder's absolute path in [node] data_dir; if {node_id} has run before, its data is in"
@@ -224,6 +225,22 @@ def data_dir_of(file: NodeFile, node_id: str, storage: object) -> Path:
             hint="write the path itself, or give it when the node starts: data_dir=PATH",
         )
     return folder
+
+
+def check_log_is_here(file: NodeFile, storage: object) -> None:
+    """For a node without a data folder. Raises: ConfigError if it would create its log in the working directory."""
+    if isinstance(storage, str) and storage.startswith(("segments:", "sqlite:")) and _RELATIVE_URL.match(storage):
+        path = unquote(storage.partition(":")[2].partition("?")[0])
+        if _is_elsewhere(file) and not os.path.lexists(path):
+            raise ConfigError(
+                f"{file.origin} names no data_dir, and the working directory has no {path}",
+                hint="write an absolute path in [node] data_dir; if the node has run before, the working directory of"
+                " that start",
+            )
+
+
+def _is_elsewhere(file: NodeFile) -> bool:
+    return Path(file.origin).parent.resolve() != Path.cwd().resolve()
 
 
 def written_keys(path: Path) -> frozenset[str]:
