@@ -19,8 +19,18 @@ The copy of a dict still holds the live containers below it, until its ``__getit
 that method. So before a nested container changes, the writer also *detaches* it: it puts copies of it and of its
 parents in their places in the view. If the reader has not reached that attribute yet, the reader does so on arrival.
 
+Only a rollback need not call ``keep``, because it puts back what was there. A query in the loop stores its copies of
+records in the live dicts, but takes them out again at its end, and a view knows the committed ones meanwhile.
+
 This relies on the GIL, which makes a single operation on a built-in container atomic, and on the insertion order of
-dicts. The design decision on long queries has all assumptions, and the rejected alternatives.
+dicts. The design decision on long queries has all assumptions. The simpler ways cost too much, or fail:
+
+- Every query in a thread: a look-up takes 0.1 ms in the loop, but copying a table of 200,000 keys takes 10 ms.
+- Copying an attribute with all nested containers: with 50,000 nested dicts, a query of 30 ms takes 700.
+- Copying a dict before the first write: the loop would copy even the tables that the query never reads.
+- A proxy that reads single keys of the live dict: C code takes a subclass of ``dict`` for the few keys that it really
+  holds, and refuses any other class.
+- Interrupting a query at any instruction: the exception could leave a lock of the application held.
 """
 
 from __future__ import annotations
