@@ -2,12 +2,15 @@
 
 import asyncio
 from decimal import Decimal
+from math import inf
 from random import Random
 
 import pytest
 from seeding import seeds
 
 from core.recipes.driven import Driven
+from core.recipes.test_permanent_keys_and_pages import App as WithCounters
+from core.recipes.test_permanent_keys_and_pages import pages_of
 from raftkit_core import Replicated
 from raftkit_core.errors import CommandRejected
 from raftkit_core.recipes import DictFull, ExpiringDict
@@ -58,6 +61,40 @@ async def test_random_operations_agree_with_a_model(seed):
             case 8 if random.random() < 0.2:
                 await driven.restart()
         assert dict(cache.items().result()) == {key: value for key, (value, _) in model.items()}, step
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+def test_permanent_keys_pages_and_clear_agree_with_a_model(seed):
+    random, app = Random(seed), rehearse(WithCounters, step_ms=0)
+    hits, now, model = app.hits, 0, {}
+    for step in range(200):
+        key, ttl = "".join(random.choices("a\0é", k=random.randrange(4))), random.choice((1, 3, inf))
+        value, end = model.get(key, (0, now + ttl))
+        match random.randrange(8):
+            case 0 | 1:
+                hits.set(key, step, ttl).result()
+                model[key] = step, now + ttl
+            case 2:
+                assert hits.add(key, step, ttl).result() == (key not in model)
+                model.setdefault(key, (step, now + ttl))
+            case 3:
+                assert hits.renew(key, ttl).result() == (key in model)
+                model |= {key: (value, now + ttl)} if key in model else {}
+            case 4:
+                assert hits.increment(key, ttl=ttl).result() == value + 1
+                model[key] = value + 1, end
+            case 5:
+                advance(app, seconds=1)
+                now += 1
+                model = {key: entry for key, entry in model.items() if entry[1] > now}
+            case 6 if key:
+                kept = {each: entry for each, entry in model.items() if not each.startswith(key)}
+                assert hits.clear(key).result() == len(model) - len(kept)
+                model = kept
+        assert hits.ttl(key).result() == (model[key][1] - now if key in model else None)
+        wanted = sorted((each, value) for each, (value, _) in model.items() if each.startswith(key[:1]))
+        assert pages_of(hits, 3, prefix=key[:1]) == wanted
 
 
 def test_the_timer_of_an_equal_key_does_not_remove_a_renewed_one():

@@ -1,7 +1,7 @@
 """The ``limit`` of a query that lists what a recipe holds.
 
 Stored logs depend on what such a query does within a command that every node runs. So there it has a default limit, and
-refuses None.
+refuses None and all other arguments.
 """
 
 from __future__ import annotations
@@ -23,9 +23,11 @@ def limit_on_every_node(default: int) -> Callable[[F], F]:
     def decorate(method: F) -> F:
         @wraps(method)
         def with_default(self: object, *args: Any, **kwargs: Any) -> Any:
-            if not (args or kwargs) and runs_on_every_node.get():
-                return method(self, default)
-            return method(self, *args, **kwargs)
+            if not runs_on_every_node.get():
+                return method(self, *args, **kwargs)
+            if others := sorted(kwargs.keys() - {"limit"}):
+                raise TypeError(f'{method.__name__}() takes no {others[0]} in a command of a class with run_on="all"')
+            return method(self, *args, **kwargs) if args or kwargs else method(self, default)
 
         return cast(F, with_default)
 
