@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkit_cli.node.edited_settings import EditedSettings
 from raftkit_core.testing.ports import free_ports
 
 SECRET, OTHER, THIRD = "0123456789abcdef" * 2, "fedcba9876543210" * 2, "0f" * 16
@@ -90,6 +91,29 @@ def test_without_a_secret_there_is_nothing_to_print(raftkit):
     assert "--secret-file" in raftkit.json("secret", "token", code=9)["error"]["hint"]
 
 
+@pytest.mark.parametrize("what", ["ca", "token"])
+def test_a_secret_as_an_argument_is_not_quoted(what, raftkit):
+    done = raftkit("secret", what, SECRET, "--secret-file", "third")
+    assert "takes no argument" in done.stderr
+    assert SECRET not in done.stdout + done.stderr
+
+
+def test_a_secret_in_the_settings_leads_to_its_file_and_not_to_insecure(raftkit):
+    Path("node.toml").write_text(f'[security]\nsecret = "{SECRET}"\n')
+    said = raftkit("config", "check", "node.toml", endpoint=None).stderr
+    assert ("secret_file" in said, "insecure" in said, SECRET in said) == (True, False, False)
+
+
+def test_a_reload_says_that_the_former_secret_stays_in_force():
+    edits = EditedSettings(None, Path("secret"))
+    Path("secret").write_text(f" {SECRET}")
+    assert edits.warning() is None
+    Path("secret").write_text(OTHER)
+    assert edits.warning() == "these edited settings need a restart: the cluster's secret"
+    Path("secret").write_text("short")
+    assert "would not start again" in edits.warning()
+
+
 RAFTKIT = (sys.executable, "-m", "raftkit_cli")
 
 
@@ -131,6 +155,8 @@ def test_three_nodes_commands_and_curl_need_only_the_secret():
         assert "RAFTKIT_SECRET or --secret-file" in command("-e", urls[0], "status").stderr
 
         Path("ca.pem").write_text(output("secret", "ca", secret=SECRET))
+        beside = command("-e", urls[0], "--cacert", "ca.pem", "status", secret=SECRET)
+        assert "RAFTKIT_SECRET is not used beside the CA ca.pem" in beside.stderr
         token = output("secret", "token", secret=SECRET).strip()
         curl = ["curl", "-sS", "--fail", "--noproxy", "*", "--cacert", "ca.pem"]
         assert b"Access token" in subprocess.check_output([*curl, f"{urls[0]}/ui"])

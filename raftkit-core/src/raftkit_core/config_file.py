@@ -341,6 +341,11 @@ class _Reader:
             for key in table:
                 if key not in known and key in NODE_KEYS_OF_CONFIG:
                     raise ConfigError(f"unknown key {key!r} in [{name}]", hint="write it in [node]")
+                if key == "secret" and key not in known:  # the most similar key would be "insecure"
+                    raise ConfigError(
+                        f"unknown key 'secret' in [{name}]",
+                        hint="put the secret into a file of its own, and name that: [security] secret_file",
+                    )
                 if key not in known:
                     _unknown(f"key {key!r} in [{name}]", key, known, f"keys of [{name}]")
 

@@ -18,17 +18,21 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from waiting import eventually
+from wire_plugin import WirePlugin
 
 from raftkit_core import AutopilotPolicy, Node, Security, open_raft
 from raftkit_core.admin.certificates import examine
 from raftkit_core.admin.secret_keys import ca_certificates, keys_of
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, ConfigError, Unreachable
+from raftkit_core.plugins import load_plugins
 from raftkit_core.testing.ports import free_ports
-from raftkit_core.util.cluster_secrets import split_secrets
+from raftkit_core.util.cluster_secrets import check_secrets, split_secrets
 from raftkit_http import Client, SyncClient
+from raftkit_http.peer.network import HttpNetworkFactory
 from raftkit_http.protocol import secret_tls
 from raftkit_http.protocol.secret_tls import SecretContexts
+from raftkit_http.protocol.settings import HttpSettings
 
 pytestmark = pytest.mark.slow
 
@@ -282,6 +286,10 @@ UNFIT = {
     "bytes": (OLD.encode(), "not text"),
     "comment": (f"# the secret of the production cluster\n{OLD}", "comment"),
     "pem": (f"-----BEGIN OPENSSH PRIVATE KEY-----\n{OLD}", "PEM"),
+    "path": (__file__, "path of a file"),
+    "variable": ("${RAFTKIT_SECRET_OF_THE_PRODUCTION_CLUSTER}", "placeholder"),
+    "command": ("$(cat /run/secrets/cluster.secret)", "placeholder"),
+    "template": (f"{OLD},{{{{ vault_raftkit_cluster_secret }}}}", "placeholder"),
     "many": ([f"{OLD}{n}" for n in range(5)], "more than 4"),
 }
 
@@ -298,11 +306,29 @@ async def test_an_unfit_secret_is_refused_and_not_quoted(secret, why, tmp_path):
         assert OLD[:31] not in told(refused.value)
 
 
+@pytest.mark.parametrize("secret", [f"/{OLD}", f"{OLD}/+=", f"${OLD}", f"{{{OLD}", f"~/{OLD}", f"a/{OLD}\0", OLD * 999])
+def test_a_random_secret_may_have_any_sign(secret):
+    check_secrets([secret])
+
+
+def plain_transport():
+    return HttpNetworkFactory(HttpSettings.parse("http://127.0.0.1:0"))
+
+
+async def test_a_factory_may_pass_the_secret_on(tmp_path):
+    async with site_in(tmp_path) as site:
+        await site.alone(secret=OLD, network=lambda context: load_plugins().network(site.urls[0], context))
+        await site.write(site.urls[:1], secret=OLD)
+
+
 @pytest.mark.parametrize(
     ("options", "why"),
     [
         ({"network": "http://127.0.0.1:0"}, "not https://"),
-        ({"network": "tcp://127.0.0.1:0"}, "does not use it"),
+        ({"network": "wire://127.0.0.1:0", "plugins": [WirePlugin()]}, "does not use it"),
+        ({"network": "wire://127.0.0.1:0?client=https://127.0.0.1:1", "plugins": [WirePlugin()]}, "does not use it"),
+        ({"network": plain_transport}, "does not use it"),
+        ({"network": plain_transport()}, "does not use it"),
         ({"security": Security(cert="n1.pem", key="n1.key")}, "together with cert"),
         ({"security": Security(secret_file=OLD), "secret": None}, "names no file"),
         ({"node_id": "é" * 70}, "not a node id"),

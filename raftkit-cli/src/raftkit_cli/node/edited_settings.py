@@ -1,4 +1,4 @@
-"""Finds the settings that were edited in the file of a running node. A reload puts none of them in force."""
+"""Finds the settings that were edited in the files of a running node. A reload puts none of them in force."""
 
 from __future__ import annotations
 
@@ -9,29 +9,38 @@ from typing import Any
 
 from raftkit_core.config_file import load_node_file
 from raftkit_core.errors import ConfigError
+from raftkit_core.util.cluster_secrets import read_secrets
 from raftkit_core.util.text_files import read_text
 
 _UNREADABLE = (ConfigError, OSError, ValueError)
 
 
 class EditedSettings:
-    def __init__(self, path: Path | None) -> None:
-        self._path = path.absolute() if path is not None and path.is_file() else None  # a pipe can be read only once
+    def __init__(self, path: Path | None, secret_file: Path | None = None) -> None:
+        self._path = _rereadable(path)
+        self._secret_file = _rereadable(secret_file)
         self._at_start: dict[str, Any] = {}
-        if self._path is not None:
-            with suppress(*_UNREADABLE):
-                self._at_start = _values_in(self._path)
+        with suppress(*_UNREADABLE):
+            self._at_start = self._values()
 
     def warning(self) -> str | None:
         """It names no value, because a URL may have a password."""
-        if self._path is None:
-            return None
         try:
-            now = _values_in(self._path)
+            now = self._values()
         except _UNREADABLE as error:
             return f"the node would not start again with its edited file: {error}"
         edited = sorted(name for name in now | self._at_start if now.get(name) != self._at_start.get(name))
         return f"these edited settings need a restart: {', '.join(edited)}" if edited else None
+
+    def _values(self) -> dict[str, Any]:
+        values = {} if self._path is None else _values_in(self._path)
+        if self._secret_file is not None:
+            values["the cluster's secret"] = read_secrets(self._secret_file, "secret_file")
+        return values
+
+
+def _rereadable(path: Path | None) -> Path | None:
+    return path.absolute() if path is not None and path.is_file() else None  # a pipe can be read only once
 
 
 def _values_in(path: Path) -> dict[str, Any]:

@@ -10,6 +10,10 @@ from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_inv
 from raftkit_core.admin.secret_keys import ca_certificates, keys_of
 from raftkit_core.errors import ConfigError
 
+_OWN_CHECK_OF_ARGUMENTS = {"allow_extra_args": True}
+"""The error of click would quote the argument, which is probably the secret."""
+_WHERE = "set RAFTKIT_SECRET, or name its file: --secret-file FILE"
+
 
 @click.group(cls=SubcommandGroup, name="secret", no_args_is_help=True)
 def secret() -> None:
@@ -22,7 +26,7 @@ def secret() -> None:
     """
 
 
-@secret.command("ca")
+@secret.command("ca", context_settings=_OWN_CHECK_OF_ARGUMENTS)
 @pass_invocation
 def print_ca(invocation: Invocation, /) -> None:
     """Print the CA's certificate, which is not confidential.
@@ -41,7 +45,7 @@ def print_ca(invocation: Invocation, /) -> None:
     invocation.out.result("secret.ca", {"ca": text}, human)
 
 
-@secret.command("token")
+@secret.command("token", context_settings=_OWN_CHECK_OF_ARGUMENTS)
 @pass_invocation
 def print_token(invocation: Invocation, /) -> None:
     """Print the admin token, for curl or the status page.
@@ -56,8 +60,10 @@ def print_token(invocation: Invocation, /) -> None:
 
 
 def _secrets(invocation: Invocation) -> tuple[str, ...]:
+    if click.get_current_context().args:
+        raise click.UsageError(f"this command takes no argument; for the secret, {_WHERE}")
     target = resolve(invocation)
     source = credentials_of(invocation, target).secret or invocation.secret
     if source is None:
-        raise ConfigError("no secret is given", hint="set RAFTKIT_SECRET, or name its file: --secret-file FILE")
+        raise ConfigError("no secret is given", hint=_WHERE)
     return secrets_of(invocation, source)

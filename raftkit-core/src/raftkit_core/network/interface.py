@@ -214,6 +214,9 @@ class RaftNetworkFactory(ABC):
     - ``canonical``: two spellings of one address count as different addresses.
     """
 
+    accepts_secret: bool = False
+    """Whether the cluster's secret secures this transport. If not, a node with a secret does not start."""
+
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
         """Return a context manager inside which the transport may tell health probes that the starting node is alive.
         It must not serve peers yet.

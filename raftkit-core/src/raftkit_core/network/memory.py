@@ -422,6 +422,8 @@ class MemoryNetworkFactory(RaftNetworkFactory):
     """The transport of one node on the in-process network ``memory:name``. The node's address is
     ``memory:name/node_id``."""
 
+    accepts_secret = True  # no other process can connect
+
     def __init__(self, name: str, node_id: NodeId) -> None:
         self.name = name
         self.node_id = node_id

@@ -20,6 +20,7 @@ from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import (
     BadAdapterUrl,
     BrokenPlugin,
+    ConfigError,
     DuplicateScheme,
     PluginError,
     RaftError,
@@ -146,7 +147,13 @@ class LoadedPlugins:
         return _make(found, RaftSnapshotStorage, parsed, context)
 
     def network(self, url: AdapterChoice[RaftNetworkFactory], context: AdapterContext) -> RaftNetworkFactory:
-        return self._adapter("network", url, context, RaftNetworkFactory)
+        network = self._adapter("network", url, context, RaftNetworkFactory)
+        if (context.secrets or context.security.secret_file) and not network.accepts_secret:
+            raise ConfigError(
+                "a secret is given, but this network does not use it",
+                hint="give the network as https://HOST:PORT, or leave the secret out",
+            )
+        return network
 
     def state_machine(self, name: AdapterChoice[RaftStateMachine], context: AdapterContext) -> RaftStateMachine:
         """Create a state machine from a name alone (``kv``), or from a URL with an address and options

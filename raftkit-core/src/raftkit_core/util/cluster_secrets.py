@@ -35,9 +35,18 @@ def check_secrets(secrets: Sequence[str], what: str = "the secret") -> None:
     """Raises: ConfigError, which names ``what`` and quotes no secret."""
     if not secrets:
         raise ConfigError(f"{what} is empty, or is not text", hint=MAKE_ONE)
-    # Such a line is long enough, but others can guess it, and it would admit them.
+    # These mistakes can be long enough, but others can guess them, and would be admitted.
     if any(each.startswith(("#", "-----")) for each in secrets):
         raise ConfigError(f"{what} has a comment or a line of a PEM file, which would count as a secret", hint=MAKE_ONE)
+    if any(each.startswith(("${", "$(", "{{")) for each in secrets):
+        raise ConfigError(
+            f"{what} is a placeholder, such as ${{NAME}}, which nothing has replaced", hint="give the secret itself"
+        )
+    if any(os.path.dirname(each) and os.path.exists(os.path.expanduser(each)) for each in secrets):
+        raise ConfigError(
+            f"{what} is the path of a file, which others can guess",
+            hint="give the file's content, or name the file: --secret-file FILE, or [security] secret_file",
+        )
     if any(len(each) < SECRET_CHARS_MIN for each in secrets):
         which = what if len(secrets) == 1 else f"commas and line ends separate secrets, and one part of {what}"
         raise ConfigError(f"{which} has fewer than {SECRET_CHARS_MIN} characters", hint=MAKE_ONE)
