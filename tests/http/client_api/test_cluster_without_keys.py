@@ -1,10 +1,10 @@
-"""A write of keys to a cluster that runs a class says that this cluster has no keys."""
+"""A call for keys to a cluster that runs a class says that this cluster has no keys."""
 
 from __future__ import annotations
 
 import pytest
 
-from raftkit_core import Node, Replicated, command, open_raft
+from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.errors import RaftError
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.kv import Put
@@ -45,3 +45,29 @@ async def test_every_connection_says_that_a_class_has_no_keys(run_on) -> None:
                     await getattr(connection, name)(*arguments)
                 assert refused.value.hint
             assert await Tally(connection).add() == count
+
+
+async def test_reading_many_keys_says_that_a_class_has_none() -> None:
+    class Tally(Replicated, name="tally/1"):
+        count: int
+
+        @command
+        def add(self) -> None:
+            self.count += 1
+
+        @query
+        def total(self) -> int:
+            return self.count
+
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    async with (
+        open_raft("n1", storage="memory:", network=url, state_machine=Tally, initial_cluster={"n1": Node(url)}) as raft,
+        Client([url], timeout=30) as client,
+    ):
+        for connection in raft, client:
+            with pytest.raises(RaftError, match="tally/1, which has no keys") as refused:
+                await connection.kv_get_many(["a", "b"])
+            assert refused.value.hint
+            with pytest.raises(RaftError, match="this is not a query of tally/1"):
+                await connection.query(["a", "b"], int)
+            assert await Tally(connection).total() == 0
