@@ -103,7 +103,8 @@ async def test_a_probe_of_the_link_follows_the_writes_that_it_measures():
 async def test_each_write_has_its_own_error():
     async with forwarding() as made:
         calls = [made.follower.write(Put("a", b"1")), made.follower.write(Put("a", b"2", if_revision=1))]
-        calls += [made.follower.call(Write(b"\xc1"), timeout=5), made.follower.write(Put("b", b""))]
+        unreadable = made.follower._services.forwarder.call(Write(b"\xc1"), 5, is_checked=True)
+        calls += [unreadable, made.follower.write(Put("b", b""))]
         first, refused, bad, last = await asyncio.gather(*map(outcome, calls))
         assert (type(refused), type(bad), bad.outcome) == (PreconditionFailed, BadCommand, "not_applied")
         assert are_in_order([first, last])
