@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from raftkit_cli.invocation.shell_hints import is_about_ca
 from raftkit_cli.node.edited_settings import EditedSettings
 from raftkit_core.testing.ports import free_ports
+from raftkit_http.protocol.certificates import CERTIFICATE_HINTS, OTHER_SECRET
 
 SECRET, OTHER, THIRD = "0123456789abcdef" * 2, "fedcba9876543210" * 2, "0f" * 16
 
@@ -44,6 +46,10 @@ def test_which_credentials_a_command_uses(saved, given, options, raftkit, cluste
     raftkit.json(*given, "kv", "put", "key", "value", endpoint=None)
     used = {name: getattr(value, "name", value) for name, value in cluster.options[-1].items() if name != "timeout"}
     assert used == options
+
+
+def test_a_node_with_another_secret_is_not_taken_for_stopped():
+    assert is_about_ca(CERTIFICATE_HINTS[OTHER_SECRET])
 
 
 def test_a_context_keeps_the_path_and_withholds_the_secret_from_other_nodes(raftkit, cluster):
