@@ -80,6 +80,7 @@ SEARCHES = [
         ("classes",), 4, *(f"core/services/leader_runs/test_{name}.py" for name in ("under_faults", "whole_records"))
     ),
     seeded(("classes",), 20, "core/recipes/test_expiring_dict.py", "core/recipes/test_work_queue.py"),
+    seeded(("classes",), 6, "core/recipes/test_named_queues.py"),
     Search("leaks: cycles", ("leaks",), 10, "python tests/suites/leaks --sample {count} --seed {first}"),
     seeded(("autopilot",), 6, "core/services/autopilot/test_many_processes.py"),
     seeded(("services",), 10, "core/services/test_preferred_leader.py", "core/services/test_skips.py"),
