@@ -231,6 +231,7 @@ async def test_a_frame_does_not_pass_a_full_budget(tmp_path):
         api = APIS[-1]
         api.reading.occupy("others", api.limits.max_unsent_bytes)
         assert ((await client.kv_range("mine/a")).count, SEEN) == (1, {"framed": 1})
+        assert (len(await client.kv_get_many(VALUES)), SEEN) == (len(VALUES), {"framed": 2})
         for call in client.kv_range(MINE, timeout=0.5), client.kv_list(timeout=0.5):
             with pytest.raises(Overloaded, match="reserved for reads of ranges"):
                 await call

@@ -99,7 +99,10 @@ class Pages:
         if not reads_single_keys(query) or not has_records(self._call.raft.machine):
             raise NeedsRead
         rights.require_query(self._call, query)
-        found: IfResult = await self._read(query, most_result_bytes(query, self._call.raft.config))
+        most_bytes = most_result_bytes(query, self._call.raft.config)
+        if self._reads.max_bytes is None:  # it copies only a result that fits, so it need not queue behind POSTs
+            most_bytes = min(most_bytes, FRAMED_RESULT_BYTES)
+        found: IfResult = await self._read(query, most_bytes)
         _require_small(records_of(found))
         return found
 
