@@ -65,6 +65,8 @@ async def with_clients(servers: Servers, load: Load, operation: Operation, secon
     connect = partial(servers.client, await load.url_in(servers), discover=not load.at_follower)
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(connect()) for _ in range(load.clients)]
+        for _ in range(2):  # the first read of several keys is a POST, and the second opens a connection
+            await operation(clients[0])
         return await closed_loop(_callers(clients, load, operation), seconds, servers.pids)
 
 
