@@ -45,7 +45,7 @@ def check_secrets(secrets: Sequence[str], what: str = "the secret") -> None:
     if any(os.path.dirname(each) and os.path.exists(os.path.expanduser(each)) for each in secrets):
         raise ConfigError(
             f"{what} is the path of a file, which others can guess",
-            hint="give the file's content, or name the file: --secret-file FILE, or [security] secret_file",
+            hint="give the file's content instead",
         )
     if any(len(each) < SECRET_CHARS_MIN for each in secrets):
         which = what if len(secrets) == 1 else f"commas and line ends separate secrets, and one part of {what}"
