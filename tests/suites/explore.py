@@ -81,6 +81,8 @@ SEARCHES = [
     ),
     seeded(("classes",), 20, "core/recipes/test_expiring_dict.py", "core/recipes/test_work_queue.py"),
     seeded(("classes",), 6, "core/recipes/test_named_queues.py"),
+    seeded(("classes",), 20, "core/recipes/test_topics.py"),
+    seeded(("clients",), 6, "suites/client_simulation/test_topics_and_pages.py"),
     Search("leaks: cycles", ("leaks",), 10, "python tests/suites/leaks --sample {count} --seed {first}"),
     seeded(("autopilot",), 6, "core/services/autopilot/test_many_processes.py"),
     seeded(("services",), 10, "core/services/test_preferred_leader.py", "core/services/test_skips.py"),
