@@ -9,7 +9,6 @@ second time, with stand-ins that are not dicts. No caller gets the result of tha
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from threading import get_ident
 from typing import Any, Generic, TypeVar
@@ -35,8 +34,8 @@ class Reads:
         self.has_dicts = False
         self.is_outdated = False
         self._thread = get_ident() if by_key else None
-        self._unused = Counter[str]()
-        """The stand-ins without a look-up so far. C code may have refused them."""
+        self._unused: dict[str, int] = {}
+        """The number of stand-ins without a look-up so far. C code may have refused them."""
 
     @property
     def has_keys(self) -> bool:
@@ -51,7 +50,7 @@ class Reads:
         if isinstance(value, StateDict) and (name, None) not in self.slots:
             self.has_dicts = True
             if self._thread == get_ident() and len(self.slots) < MAX_KEYS:
-                self._unused[name] += 1
+                self._unused[name] = self._unused.get(name, 0) + 1
                 return _StandIn(self, name, value)
         self.slots[name, None] = None
         return value
@@ -69,8 +68,9 @@ class Reads:
         self.slots[_LOG, time_ms // TIME_SLOT_MS if len(self.slots) < MAX_KEYS else None] = None
 
     def end(self) -> None:
-        for name in +self._unused:
-            self.note(name)
+        for name, count in self._unused.items():
+            if count:
+                self.note(name)
 
 
 def _on_whole_dict(operation: Callable[..., Any]) -> Any:

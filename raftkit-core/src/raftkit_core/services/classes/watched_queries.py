@@ -39,6 +39,8 @@ class _Round:
     due: dict[_Waiter, None] = field(default_factory=dict)
     pause_until: float = 0.0
     answered_at: float = 0.0
+    seconds: float = 0.0
+    """The time that its last checks took."""
 
 
 @dataclass(eq=False, slots=True)
@@ -170,11 +172,11 @@ class WatchedQueries:
             if (pause := round.pause_until - now()) > 0:
                 await asyncio.sleep(pause)
             due, round.due = round.due, {}
-            seconds = await self._check_all(each for each in due if each.reads.is_outdated)
-            # The busy rounds share a tenth of the time.
-            rounds = sum(each is not self._slow and not task.done() for each, task in self._running.items())
+            round.seconds = await self._check_all(each for each in due if each.reads.is_outdated)
+            # The busy rounds share about a tenth of the time. None waits longer than if all were checked together.
+            seconds = sum(min(each.seconds, round.seconds) for each, task in self._running.items() if not task.done())
             quiet = min(PAUSE_PER_QUIET_SECOND * (now() - round.answered_at), WATCH_PAUSE_SECONDS)
-            round.pause_until = now() + max(quiet, PAUSE_PER_SECOND * rounds * seconds)
+            round.pause_until = now() + max(quiet, PAUSE_PER_SECOND * seconds)
 
     async def _run_slow(self) -> None:
         now = self._loop.time
