@@ -27,6 +27,7 @@ async def test_readers_at_any_distance_get_the_changes_of_a_full_scan(seed, monk
     random = Random(seed)
     for name, choices in {
         "DECODED_BATCHES": (1, 4),
+        "DENSE_CHANGES": (1, 8),
         "INDEX_REVISIONS": (4, 16, 1024),
         "SCAN_ENTRIES": (8, 40, 1024),
     }.items():
@@ -88,6 +89,18 @@ async def test_only_a_reader_that_is_far_behind_builds_the_index_and_it_ends_wit
     for _ in range(60):
         apply(Put("key", b""))
     assert not ring._indexes
+
+
+async def test_a_reader_uses_the_index_only_where_most_writes_are_of_other_keys(monkeypatch):
+    monkeypatch.setattr(watching, "INDEX_REVISIONS", 100)
+    apply = Applying()
+    for key in ["mine"] * 499 + ["other"] * 499 + ["mine"]:
+        apply(Put(key, b""))
+    watch, revisions = KvWatch(apply.ring, "mine", 1), []
+    while events := await watch.take(timeout=0):
+        revisions += [each.revision for each in events]
+    assert revisions == [*range(1, 500), 999]
+    assert sorted(apply.ring._indexes) == [0, 5, 6, 7, 8, 9]
 
 
 async def test_watches_that_are_behind_take_turns_with_other_tasks():
