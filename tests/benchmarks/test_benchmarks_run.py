@@ -22,6 +22,7 @@ TOOLS = {
     "bench_counts --smoke --cpu --load alone": r"leader: CPU µs +\d",
     "bench_engine --seconds 0.01": r"256 +\d",
     "bench_file_checks --smoke": r"64 callers, entries: .* times",
+    "bench_named_queues --smoke": r"take, ack \| \d+ µs",
     "bench_overlapping_reports --smoke": r"\d+ elections; \d+ reports",
     "bench_peer_transport --mib 1 --appends 10": r"snapshot of 1 MiB .* ratio \d",
     "bench_redis_log --writes 10": r"256 +\d",
