@@ -120,6 +120,7 @@ class Pages:
     async def _read(self, query: Range | ListKeys | If, most_bytes: int) -> Any:
         try:
             async with self._call.reserved(most_bytes, self._wait_seconds):
+                self._call.require_response_budget()  # other frames may have used it up meanwhile
                 return await self._reads.read(query)
         except Overloaded:
             raise NeedsRead from None
