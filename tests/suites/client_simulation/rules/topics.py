@@ -6,14 +6,19 @@ from suites.client_simulation.rules import Violation, at_most, rule
 from suites.client_simulation.workloads.topics import MAX_MESSAGES
 
 
-def _cursors(history):
-    """The cursor of each message that anybody knows of, by its item."""
-    known = {call.item: call.result for call in history.of("publish") if call.ok}
-    for call in history.of("subscribe"):
-        for message in call.messages:
-            if known.setdefault(message.item, message.cursor) != message.cursor:
-                raise Violation(f"{message} also has the cursor {known[message.item]}", call)
-    return known
+def _publishers(history, sent):
+    """The call of each message that anybody knows of, by its cursor.
+
+    A message has one cursor, unless a recovery keeps an attempt that was not committed, and loses its retry."""
+    known = {call.item: call.result for call in sent.values() if call.ok}
+    found = {cursor: sent[item] for item, cursor in known.items()}
+    for following in history.of("subscribe"):
+        for message in following.messages:
+            call = found[message.cursor] = sent[message.item]
+            is_same = known.setdefault(message.item, message.cursor) == message.cursor
+            if not is_same and "recover" not in history.faults_between(call.called, call.returned):
+                raise Violation(f"{message} also has the cursor {known[message.item]}", following)
+    return found
 
 
 def _is_lost(history, write, cluster):
@@ -39,13 +44,13 @@ def _owed(history, following, cluster):
 
 @rule
 def subscribers_get_each_message_once_and_in_order(history):
-    cursors, sent = _cursors(history), {call.item: call for call in history.of("publish")}
-    by_cursor = {cursor: sent[item] for item, cursor in cursors.items()}
+    sent = {call.item: call for call in history.of("publish")}
+    by_cursor = _publishers(history, sent)
     for following in history.of("subscribe"):
         cursor, seen = following.start.result, set()
         for message in following.messages:
             call, before = sent[message.item], by_cursor.get(cursor)
-            if call.topic != following.topic or call.is_not_applied or message.cursor <= cursor:
+            if call.topic != following.topic or call.is_not_applied or message.cursor <= cursor or message.item in seen:
                 raise Violation(f"{message} must not follow the cursor {cursor}", following, call)
             if call.ok and call.returned < following.start.called:
                 raise Violation(f"{message} is older than the subscription", following, call)
