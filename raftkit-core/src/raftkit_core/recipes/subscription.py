@@ -79,7 +79,7 @@ class Subscription(Generic[T]):
             self._fetched += messages
             self._cursor = messages[-1].cursor
             self._last = max(self._last, self._cursor)
-        elif self._last < 0:  # the topic is still without a message, and the newer cursor lasts longer
+        elif self._last < 0 and self._cursor <= 0:  # the topic still has no message, and the newer cursor lasts longer
             self._cursor = self._last
         else:
             self._last = self._cursor
