@@ -31,6 +31,9 @@ data:
     join = ["https://raftkit:7401"] # the Service's name resolves to the addresses of all pods
     rejoin_after_damage = true
 
+    [security]
+    allowed_hosts = ["raftkit-client.default.svc"] # with your namespace; the certificates name it
+
     [raft]
     # max_state_bytes = "2GiB"
 ---
@@ -78,10 +81,8 @@ spec:
             - --data-dir=/data/node
             - --storage=segments:log
             - --network=https://*:7401?advertise=https://$(POD).raftkit.$(NAMESPACE).svc:7401
-            - --ca=/secrets/ca.pem
+            - --secret-file=/secrets/cluster.secret
             - --tokens=/secrets/tokens
-            - --cert=/identity/node.pem
-            - --key=/identity/node.key
           ports: [{containerPort: 7401}]
           resources: {requests: {cpu: 250m, memory: 512Mi}}
           # /v1 answers 503 until the node has read its data, and needs no leader. The start may take 30 minutes.
@@ -95,9 +96,6 @@ spec:
             - {name: settings, mountPath: /settings, readOnly: true}
             - {name: tmp, mountPath: /tmp} # for exports, and for SQLite
             - {name: secrets, mountPath: /secrets, readOnly: true}
-            # A pod sees only its own key.
-            - {name: identities, mountPath: /identity/node.pem, subPathExpr: $(POD).pem, readOnly: true}
-            - {name: identities, mountPath: /identity/node.key, subPathExpr: $(POD).key, readOnly: true}
       volumes:
         - {name: settings, configMap: {name: raftkit}}
         - {name: tmp, emptyDir: {}}
@@ -105,8 +103,7 @@ spec:
           secret:
             secretName: raftkit
             defaultMode: 0440
-            items: [{key: ca.pem, path: ca.pem}, {key: tokens, path: tokens}]
-        - {name: identities, secret: {secretName: raftkit, defaultMode: 0440}}
+            items: [{key: cluster.secret, path: cluster.secret}, {key: tokens, path: tokens}]
   volumeClaimTemplates:
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}

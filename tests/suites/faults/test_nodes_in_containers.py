@@ -148,9 +148,8 @@ def _pod_arguments(name: str) -> list[str]:
 def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machines, families) -> None:
     machines.network.use_families(*families)
     names = {name: f"{name}.raftkit.default.svc" for name in (*PODS, ADDED)}
-    hosts = [word for host in names.values() for word in ("--host", host)]
-    assert machines.raftkit("certs", "dev", *names, *hosts, "--out", "secrets").returncode == 0
-    made = machines.raftkit("token", "new", "ops", "--role", "admin", "--tokens", "secrets/tokens")
+    (machines.secrets / "cluster.secret").write_text(os.urandom(32).hex())
+    made = machines.raftkit("token", "new", "app", "--role", "write", "--tokens", "secrets/tokens")
     assert made.returncode == 0, made.stderr
     for file in machines.secrets.iterdir():  # set group and mode as Kubernetes does for fsGroup and defaultMode
         os.chown(file, 0, USER)
@@ -170,15 +169,14 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
             for host in (names[each], "raftkit")
         ]
         machines.hosts.write_text("127.0.0.1 localhost\n" + "".join(known))
-        own = {f"/identity/node.{end}": machines.secrets / f"{name}.{end}" for end in ("pem", "key")}
-        own["/settings/raftkit.toml"] = settings
-        machines.nodes[name].start(*_pod_arguments(name), host=name, files={"/secrets": machines.secrets, **own})
+        files = {"/secrets": machines.secrets, "/settings/raftkit.toml": settings}
+        machines.nodes[name].start(*_pod_arguments(name), host=name, files=files)
 
     def until_ready(name: str) -> None:
         machines.eventually(lambda: machines.probe(name, "/readyz") == 200)
 
     def client(*arguments: str) -> str:
-        login = ["--cacert", "secrets/ca.pem", "--token-file", "ops.token"]
+        login = ["--secret-file", "secrets/cluster.secret"]
         done = machines.raftkit("-e", f"https://{names[PODS[0]]}:7401", *login, *arguments)
         assert done.returncode == 0, done.stderr + machines.log()
         return done.stdout

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import os
 import re
 import shutil
 import socket
@@ -79,7 +80,7 @@ class Orchestrator:
         for name in names:
             text = block[2].replace("$(POD)", name).replace("//*:", f"//{ADDRESSES[name]}:")
             text = text.replace("=/data/", f"=data/{name}/").replace("=/secrets/", "=secrets/")
-            text = text.replace(".$(NAMESPACE).svc", "").replace("=/identity/node.", f"=secrets/{name}.")
+            text = text.replace(".$(NAMESPACE).svc", "")
             text = text.replace("=/settings/raftkit.toml", "=settings.toml")
             arguments = [line.strip().removeprefix("- ") for line in text.splitlines()]
             with Path(f"{name}.log").open("ab") as log:
@@ -121,7 +122,7 @@ class Orchestrator:
 
 
 async def raftkit(*arguments: str, status: int = 0) -> str:
-    login = ["--cacert", "secrets/ca.pem", "--token-file", "ops.token", "--timeout", "60s"]
+    login = ["--secret-file", "secrets/cluster.secret", "--timeout", "60s"]
     done = await asyncio.to_thread(
         subprocess.run, [*PROGRAM, *login, *arguments], capture_output=True, text=True, check=False
     )
@@ -247,16 +248,13 @@ def voters(status: AutopilotStatus) -> list[str]:
 
 
 def connect(*urls: str) -> Client:
-    return Client(urls, ca="secrets/ca.pem", token=Path("ops.token").read_text().strip(), timeout=10)
+    return Client(urls, secret=Path("secrets/cluster.secret").read_text(), timeout=10)
 
 
 async def main() -> None:
-    hosts = [f"--host={name}.raftkit" for name in ADDRESSES]
-    await raftkit("-q", "certs", "dev", *ADDRESSES, *hosts, "--out", "secrets")
-    await raftkit("token", "new", "ops", "--role", "admin", "--tokens", "secrets/tokens")
+    await raftkit("token", "new", "app", "--role", "write", "--tokens", "secrets/tokens")
     orchestrator = Orchestrator()
     orchestrator.start(*pods(0, 1, 2))
-    # No certificate has the seed's name.
     init = ["-e", url("raftkit-0"), "cluster", "init", "--discover", "https://raftkit:7401", "--expect", "3"]
     await raftkit(*init, "--wait", "2m")
     await raftkit(*init, status=8)
@@ -277,4 +275,6 @@ async def main() -> None:
 if __name__ == "__main__":
     isolate()
     Path("settings.toml").write_text(settings_of_the_manifest() + SETTINGS)
+    Path("secrets").mkdir()
+    Path("secrets/cluster.secret").write_text(os.urandom(32).hex())
     asyncio.run(main())

@@ -22,6 +22,7 @@ from suites.kubernetes.kubelets import PODS, ContainerKubelet
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(900)]
 
 PAGE = (DOCS / "operate/containers.md").read_text()
+LAST_WITH_CERTIFICATES = "06bca757"
 PROGRAM = """
 import asyncio
 from pathlib import Path
@@ -64,9 +65,9 @@ class Operator:
         assert done.returncode == 0, f"see the logs in {self.kubelet.folder}"
         return done.stdout
 
-    def follow(self, title: str) -> None:
+    def follow(self, title: str, page: str = PAGE) -> None:
         """Type the blocks of a section, and wait until all pods are ready."""
-        blocks = re.findall(r"```bash\n(.*?)```", PAGE.partition(f"# {title}\n")[2].partition("\n#")[0], re.DOTALL)
+        blocks = re.findall(r"```bash\n(.*?)```", page.partition(f"# {title}\n")[2].partition("\n#")[0], re.DOTALL)
         assert blocks
         for block in blocks:
             self.type(block)
@@ -80,7 +81,7 @@ class Operator:
         lines = [line.split() for line in self.kubelet.hosts.read_text().splitlines()]
         (self.folder / "hosts").write_text("".join(f"{line[0]} {line[-1]}\n" for line in lines))
         client = re.findall(r"^Client\(.*", PAGE, re.MULTILINE)[0]
-        client = client.replace("/raftkit/ca.pem", "secrets/ca.pem").replace("/raftkit/app.token", "app.token")
+        client = client.replace("/raftkit/ca.pem", "ca.pem").replace("/raftkit/app.token", "app.token")
         names = ["unshare", "--mount", "sh", "-c", 'mount --bind hosts /etc/hosts; exec "$@"', "sh"]
         command = [*self.kubelet.network.inside(), *names, sys.executable, "-c", PROGRAM.format(client=client)]
         return subprocess.run(command, cwd=self.folder, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
@@ -103,17 +104,13 @@ def operator(tmp_path: Path) -> Iterator[Operator]:
 def test_the_procedures_of_the_page_work(operator: Operator) -> None:
     manifest = operator.folder / "kubernetes.yaml"
     newest = manifest.read_text()
-    without_settings = re.sub(r".*name: (settings|tmp),.*\n", "", newest)  # as in 0.1.18
-    manifest.write_text(re.sub("--config=.*", "--join=https://raftkit:7401", without_settings))
     operator.follow("Three nodes on Kubernetes")
-    seen = operator.type("kubectl exec raftkit-1 -- find /secrets /identity -type f").split()
-    assert sorted(seen) == ["/identity/node.key", "/identity/node.pem", "/secrets/ca.pem", "/secrets/tokens"]
     operator.follow("Connect a program")
     assert operator.run_program() == PODS
 
     manifest.write_text(newest.replace("# max_state_bytes", "max_state_bytes"))
     operator.follow("Update")
-    assert sorted(operator.kubelet.stopped) == sorted([(name, 2) for name in PODS] * 3)
+    assert sorted(operator.kubelet.stopped) == sorted([(name, 2) for name in PODS] * 2)
     assert "2GiB" in operator.type("rk status --json")
     operator.type("kubectl exec raftkit-1 -- mktemp")
     operator.type("kubectl exec raftkit-1 -- rm -r /data/node/log")
@@ -136,6 +133,32 @@ def test_the_procedures_of_the_page_work(operator: Operator) -> None:
     assert operator.type("echo $best").strip() == "raftkit-1"
     assert operator.keys() == ["newest", "program"]
     operator.type("rk health")
+
+
+def test_pods_with_certificates_move_to_a_secret_one_by_one(operator: Operator) -> None:
+    """The upgrade step of the changelog, from the manifest and the page of 0.1.23."""
+
+    def released(name: str) -> str:
+        return subprocess.check_output(["git", "show", f"{LAST_WITH_CERTIFICATES}:docs/{name}"], cwd=DOCS, text=True)
+
+    manifest = operator.folder / "kubernetes.yaml"
+    newest = manifest.read_text()
+    manifest.write_text(released("kubernetes.yaml"))
+    operator.follow("Three nodes on Kubernetes", released("operate/containers.md"))
+    operator.type(
+        "openssl rand -hex 32 > secrets/cluster.secret\n"
+        "raftkit secret ca --secret-file secrets/cluster.secret >> secrets/ca.pem; cp secrets/ca.pem .\n"
+        "kubectl create secret generic raftkit --from-file=secrets --dry-run=client -o yaml | kubectl replace -f -"
+    )
+    between = re.sub(r"( +- )--tokens=.*\n", r"\g<0>\1--ca=/secrets/ca.pem\n", newest)
+    between = between.replace("items: [", "items: [{key: ca.pem, path: ca.pem}, ")
+    # The first round stands in for the kubelet, which refreshes the files of a running pod.
+    for text in manifest.read_text(), between, newest:
+        manifest.write_text(text)
+        operator.type("kubectl apply -f kubernetes.yaml; kubectl rollout restart sts/raftkit; sh kubernetes-update.sh")
+        until(lambda: operator.kubelet.ready() == set(PODS), "ready pods")
+        assert operator.run_program() == PODS
+    assert sorted(operator.kubelet.stopped) == sorted([(name, 2) for name in PODS] * 3)
 
 
 def test_after_the_types_the_methods_can_be_rolled_back(operator: Operator, tmp_path: Path) -> None:
