@@ -127,6 +127,8 @@ def control_plane(folder: Path) -> Iterator[ControlPlane]:
             " --disable-admission-plugins=ServiceAccount,TaintNodesByCondition",
         )
         until(lambda: plane.try_call(DEFAULT), f"the API server; see {folder}", 180)
+        # The controller manager waits only 10 seconds for this.
+        until(lambda: plane.run("kubectl", "get", "--raw=/healthz").returncode == 0, "a healthy API server", 180)
         client = "--kubeconfig=config --secure-port=0 --bind-address=127.0.0.1 --leader-elect=false"
         start("kube-controller-manager", f"{client} --controllers={CONTROLLERS}")
         start("kube-scheduler", client)
