@@ -145,7 +145,7 @@ class NamedQueues(WorkQueue[T]):
 
     @query
     def size(self, queue: str = "") -> int:
-        """Return the number of ready jobs in ``queue``."""
+        """Return the number of ready jobs in one queue; :meth:`counts` covers all."""
         return len(self._by_state.of(_READY).of(queue)) + (0 if queue else self._ready_count)
 
     @query

@@ -22,8 +22,19 @@ parents in their places in the view. If the reader has not reached that attribut
 Only a rollback need not call ``keep``, because it puts back what was there. A query in the loop stores its copies of
 records in the live dicts, but takes them out again at its end, and a view knows the committed ones meanwhile.
 
-This relies on the GIL, which makes a single operation on a built-in container atomic, and on the insertion order of
-dicts. The design decision on long queries has all assumptions. The simpler ways cost too much, or fail:
+This assumes the following of CPython. A free-threaded build gives neither the first nor the fourth guarantee.
+
+- Under the GIL, one operation on a built-in dict, set or deque is atomic unless it calls Python code, and threads see
+  writes in order. A key's ``__hash__`` or ``__eq__`` may let a write in; such a copy is repeated or replaced.
+- A dict keeps its keys in insertion order. So new keys are undone by cutting the copy to its old length.
+- A hash table is copied as a block if its class has the built-in ``__iter__``. Only speed depends on that:
+  ``_clone_table`` swaps the class of a live dict for that moment.
+- Threads switch only at calls and backward jumps, so code outside a method does not meet the swapped class. Methods
+  are excluded by a lock.
+- ``sys.getrefcount`` counts every reference. With it, ``_run_guarded`` finds the dicts that a method may pass to
+  ``msgspec.convert``, which bypasses their methods.
+
+The simpler ways cost too much, or fail:
 
 - Every query in a thread: a look-up takes 0.1 ms in the loop, but copying a table of 200,000 keys takes 10 ms.
 - Copying an attribute with all nested containers: with 50,000 nested dicts, a query of 30 ms takes 700.
