@@ -11,6 +11,7 @@ from simulated_machine import simulated_machine
 from raftkit_core import Config
 from raftkit_core.errors import BadRequest, Overloaded, RaftError, Unreachable
 from raftkit_core.testing.virtual_time import OWNER
+from raftkit_core.types.keys import Range
 from raftkit_http import Client
 from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.routes import websocket
@@ -130,13 +131,15 @@ def test_a_write_gets_past_a_forgotten_connection_after_a_slow_one(kind):
     simulate(scene)
 
 
-def test_a_slow_query_may_take_most_of_the_timeout_at_the_only_endpoint():
+@pytest.mark.parametrize("descending", [False, True], ids=["frame", "POST"])
+def test_a_slow_query_may_take_most_of_the_timeout_at_the_only_endpoint(descending):
     async def scene(world, host):
         async with Client([host.url], timeout=5) as client:
-            await client.kv_list()
+            for _ in range(2):  # the second opens the connection for frames
+                await client.kv_range(Range("key", descending=descending))
             await asyncio.sleep(0.1)
             world.network.latency = (2, 2)
-            assert await client.kv_list() == []
+            assert (await client.kv_range(Range("key", descending=descending))).count == 0
 
     simulate(scene)
 
