@@ -99,12 +99,17 @@ async def test_a_restore_gets_a_notice_and_its_jump_counts_as_no_entries(tmp_pat
 
 async def test_a_split_brain_shows_on_both_sides(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 3, urls=free_urls(3)) as cluster:
+        # The second cluster begins first, because a running leader could tell an empty n3 to rejoin.
+        await (await cluster.start("n3")).initialize({"n3": Node(cluster.address("n3"))})
+        await cluster.stop("n3")
+        cluster.folder("n3").rename(tmp_path / "second")
         await cluster.start_all()
         await led_by_n1(cluster)
         await cluster.stop("n3")
         await cluster.write(20)
         cluster.folder("n3").rename(tmp_path / "lost")
-        await (await cluster.start("n3")).initialize({"n3": Node(cluster.address("n3"))})
+        (tmp_path / "second").rename(cluster.folder("n3"))
+        await cluster.start("n3")
         for node_id, badge, lag in (("n1", "other cluster", "n3: ≥ 2"), ("n3", "answers", "n3 (leader)")):
             await page.open(cluster.address(node_id) + "/ui")
             await page.advance_until("#health-state", "Split brain")
