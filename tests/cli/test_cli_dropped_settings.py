@@ -24,7 +24,7 @@ URL_OPTIONS = re.findall(
 )
 VALUES = {
     **dict.fromkeys(("join", "services", "allowed_hosts", "disable", "endpoints"), '["other"]'),
-    **dict.fromkeys(("rejoin_after_damage", "insecure"), "true"),
+    **dict.fromkeys(("rejoin_after_damage", "insecure", "retry_writes"), "true"),
     "tags": '{ zone = "b" }',
     "initial_cluster": '{ n1 = "http://127.0.0.1:1" }',
     "peer_networks": '["127.0.0.0/24"]',

@@ -29,6 +29,7 @@ from suites.client_simulation.planted import PLANTED, recorded_seeds
 from suites.client_simulation.rules import Violation, all_rules
 from suites.client_simulation.rules.availability import SETTLING_SECONDS
 from suites.client_simulation.run import judge, play
+from suites.client_simulation.test_topics_and_pages import TopicPlan
 from suites.client_simulation.workloads import feed
 
 
@@ -131,6 +132,18 @@ def falsifications_of_the_shop(history):
     }
 
 
+def falsifications_of_topics(history):
+    following = max(history.of("subscribe"), key=lambda each: len(each.messages))
+    return {
+        "subscribers_get_each_message_once_and_in_order": (following, {"messages": following.messages[::-1]}),
+        "subscribers_catch_up_or_have_reason_to_fall_behind": (
+            following,
+            {"messages": [], "returned": following.start.returned},
+        ),
+        "pages_have_the_keys_that_exist": (done(history.of("list_files"))[-1], {"result": ["never set"]}),
+    }
+
+
 @pytest.mark.slow
 def test_short_runs(monkeypatch):
     frames, send = [], DirectLink.send
@@ -157,6 +170,7 @@ def test_short_runs(monkeypatch):
         (keys, falsifications_of_keys),
         (workshop, falsifications_of_the_class),
         (shop, falsifications_of_the_shop),
+        (play(TopicPlan(0, [scenes.crash])), falsifications_of_topics),
     ):
         assert judge(history)[0] == {}
         for name, (record, changes) in falsifications(history).items():
