@@ -203,6 +203,8 @@ def opening_arguments(url, folder):
         "join": [url],
         "tags": {"priority": "2"},
         "services": [],
+        "secret": "0123456789abcdef" * 2,
+        "retry_writes": True,
     }
 
 
@@ -267,6 +269,7 @@ def client_arguments(url, folder):
         "lock_ttl": 20.0,
         "retry_writes": True,
         "codec": KvCodec(),
+        "secret": "0123456789abcdef" * 2,
     }
 
 
