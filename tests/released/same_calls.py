@@ -229,7 +229,7 @@ async def node_outcomes():
     right = opening_arguments("", Path())
     for parameter in inspect.signature(open_raft).parameters:
         labels = [each for each in variants(right[parameter]) if parameter != "config" or CONFIG_FIELDS.match(each)]
-        seconds = 60 if parameter == "tags" else CALL_SECONDS
+        seconds = 60 if parameter == "tags" else 30  # dozens of nodes start at once
         outcomes = await asyncio.gather(*(attempt(node_outcome(parameter, label), seconds) for label in labels))
         for label, outcome in zip(labels, outcomes, strict=True):
             yield ".open_raft", parameter, label, outcome
