@@ -46,6 +46,11 @@ def test_subscribers_and_pages_keep_their_promises(seed):
     assert not report.violations, str(report)
 
 
+def test_a_subscription_of_a_client_outlasts_the_shutdown_of_its_last_node():
+    report = run(TopicPlan(337901573), on_channels=True)
+    assert not report.violations, str(report)
+
+
 def skip_a_message(monkeypatch):
     async def fetch(self):
         await original(self)

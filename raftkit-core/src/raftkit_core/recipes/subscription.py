@@ -34,7 +34,8 @@ class Subscription(Generic[T]):
     It waits through an outage, for which it logs one warning. It loses nothing if a wait for the next message is
     cancelled, as by ``asyncio.timeout``. Only one task or thread may iterate it at a time.
 
-    Iterating raises ``FellBehind``, and errors that are not retryable, such as ``AccessDenied`` or ``Stopped``.
+    Iterating raises ``FellBehind``, and errors that are not retryable, such as ``AccessDenied``, or ``Stopped`` if
+    the program's own node has stopped.
     """
 
     def __init__(self, topics: Any, topic: str, cursor: int) -> None:
