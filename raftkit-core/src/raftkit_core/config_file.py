@@ -209,7 +209,8 @@ def data_dir_of(file: NodeFile, node_id: str, storage: object) -> Path:
 
     Raises: ConfigError if the node would create its log in a folder that a later start may not find.
     """
-    folder, home = file.data_dir or DEFAULT_DATA_DIR / node_id, Path(file.origin).parent
+    folder = file.data_dir or DEFAULT_DATA_DIR / node_id
+    home = Path(file.origin).parent
     has_log_elsewhere = storage is not None and not (isinstance(storage, str) and _RELATIVE_URL.match(storage))
     if has_log_elsewhere or os.path.lexists(folder):
         return folder

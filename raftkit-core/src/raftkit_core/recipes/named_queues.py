@@ -281,7 +281,8 @@ class NamedQueues(WorkQueue[T]):
                 self._add_waiter(token)
                 self._wanted[token] = _Waiter(queues, self.new_id())
             return None
-        job, receipt = self._jobs[job_id], f"{job_id}-{token}"
+        job = self._jobs[job_id]
+        receipt = f"{job_id}-{token}"
         self._hide(job_id, receipt, visibility_timeout)
         return NamedDelivery(job_id, job.item, job.attempts, receipt, job.queue, job.key)
 
