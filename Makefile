@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE # every node's process would compile its import
 export PIP_REQUIRE_VIRTUALENV := 0
 export PIP_USER := 0
 
-.PHONY: help demo test lint format docs dist ci release
+.PHONY: help demo test sim lint format docs dist ci release
 
 help: ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## /make \1:/p' Makefile | awk -F: '{printf "%-14s%s\n", $$1, $$2}'
@@ -21,6 +21,9 @@ demo: $(UV) ## kill the leader of three real nodes, and lose nothing
 
 test: $(UV) ## run the default tests
 	@$(UV) run -q pytest $(ARGS)
+
+sim: $(UV) ## simulate clusters under faults, and check every step
+	@$(UV) run -q python tests/selftest $(ARGS)
 
 lint: $(UV) ## check style, types and imports
 	$(UV) run -q ruff check .

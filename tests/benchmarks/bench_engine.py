@@ -15,10 +15,13 @@ import statistics
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from time import perf_counter_ns
 from typing import Any
 
 import msgspec
+
+sys.path.append(str(Path(__file__).parents[1]))
 
 from raftkit_core.engine import COMPILED
 from raftkit_core.engine.commands import (
@@ -29,10 +32,10 @@ from raftkit_core.engine.commands import (
     Respond,
     SendHeartbeat,
 )
-from raftkit_core.testing.builders import elect, engine_with, flush, log_id, membership
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.messages import AppendEntriesRequest, HeartbeatRequest
+from selftest.builders import elect, engine_with, flush, log_id, membership
 
 BATCHES = (1, 64, 256)
 PAYLOAD = b"x" * 100

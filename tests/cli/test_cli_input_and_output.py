@@ -31,7 +31,6 @@ from raftkit_core.types.ids import MAX_ENTRY_BYTES
         ("big", "token new app --role read --tokens big", "limit of 1MiB"),
         ("big", "certs show big", "big cannot be read"),
         ("big", "check history big", "limit of 1GiB"),
-        ("big", "sim --long --state big", "limit of 1GiB"),
         ("big", "snapshot inspect big", "big"),
         ("big", "storage restore big --id n1 --yes", "not a raftkit backup"),
         (f"here/{STATE_FILE}", "local ps --dir here", "limit of 4MiB"),

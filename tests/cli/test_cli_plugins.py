@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 import pytest
+from counting import Add
 
 from raftkit_core import hookimpl
-from raftkit_core.testing.counting import Add
 
 CARELESS = """
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
@@ -136,9 +136,10 @@ def test_check_stops_at_once_if_the_adapter_cannot_be_made(raftkit: Any, target:
 
 
 @pytest.mark.slow
-def test_check_takes_sample_commands_for_a_machine_that_it_does_not_know(raftkit: Any, tmp_path: Path) -> None:
+def test_check_takes_sample_commands_for_a_machine_that_it_does_not_know(raftkit, tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "support"))
     samples = tmp_path / "commands.jsonl"
-    words = ("plugins", "check", "import:raftkit_core.testing.counting:Counter", "-k", "test_m4_a_restored")
+    words = ("plugins", "check", "import:counting:Counter", "-k", "test_m4_a_restored")
     assert raftkit.json(*words)["data"]["checks"][0]["summary"] == "0 passed, 1 not shown"
     samples.write_text(msgspec.json.encode(Add(2)).decode())
     assert raftkit.json(*words, "--commands", str(samples))["data"]["checks"][0]["summary"] == "1 passed"

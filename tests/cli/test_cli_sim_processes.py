@@ -1,4 +1,4 @@
-"""Ctrl-C on ``raftkit sim`` reports the progress and leaves no process."""
+"""Ctrl-C on ``python tests/selftest`` reports the progress and leaves no process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _children(pid: int) -> list[int]:
 @pytest.mark.process
 @pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="needs /proc to see the processes of another")
 def test_ctrl_c_reports_progress_and_leaves_no_process() -> None:
-    command = [sys.executable, "-m", "raftkit_cli", "sim", "--ring", "engine", "--minutes", "5", "--json"]
+    command = [sys.executable, Path(__file__).parents[1] / "selftest", "--ring", "engine", "--minutes", "5", "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         deadline = time.monotonic() + 20
         while len(workers := _children(process.pid)) < 2 and time.monotonic() < deadline:

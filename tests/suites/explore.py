@@ -16,7 +16,9 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkit_core.testing.selftest.harnesses import HARNESSES
+sys.path.append(str(Path(__file__).parents[1]))
+
+from selftest.harnesses import HARNESSES
 
 ROOT = Path(__file__).resolve().parents[2]
 LOGS = ROOT / "sim-failures"
@@ -34,7 +36,7 @@ class Search(NamedTuple):
 
 
 def simulation(ring, profile, areas, count, seconds):
-    command = f"raftkit sim --ring {ring} --profile {profile} --seconds {seconds}"
+    command = f"python tests/selftest --ring {ring} --profile {profile} --seconds {seconds}"
     return Search(f"{areas[0]}: {profile}", areas, count, command + " --seeds {count} --seed-base {first}")
 
 

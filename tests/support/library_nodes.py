@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from counting import Counter
 from in_folders import InFolders
 
-from raftkit_core.testing.counting import Counter
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client
 

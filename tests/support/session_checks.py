@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from counting import Counter
+
 from raftkit_core.network.disturbances import DROP
 from raftkit_core.node.raft import Raft
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
-from raftkit_core.testing.counting import Counter
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.operations import OpenSession, SessionOpened
 from raftkit_core.types.session import SessionRef

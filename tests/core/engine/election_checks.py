@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from raftkit_core.engine.commands import Respond
 from raftkit_core.engine.engine import Engine
-from raftkit_core.testing.builders import engine_with, flush, log_id, membership, store_of, vote
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership
 from raftkit_core.types.messages import VoteRequest, VoteResponse
 from raftkit_core.types.metrics import ServerState
 from raftkit_core.types.vote import Vote
+from selftest.builders import engine_with, flush, log_id, membership, store_of, vote
 
 THREE = membership("n1 n2 n3")
 ZERO = log_id(0, "", 0)

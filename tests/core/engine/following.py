@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkit_core.engine.engine import Engine
-from raftkit_core.testing.builders import engine_with, log_id, membership, store_of, vote
+from selftest.builders import engine_with, log_id, membership, store_of, vote
 
 THREE = membership("n1 n2 n3")
 ZERO = log_id(0, "", 0)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from raftkit_core.engine.commands import Command, Replicate
 from raftkit_core.engine.engine import Engine
-from raftkit_core.testing.builders import (
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.messages import AppendEntriesResponse, Conflict, Success
+from selftest.builders import (
     elect,
     engine_with,
     flush,
@@ -15,8 +17,6 @@ from raftkit_core.testing.builders import (
     store_of,
     vote,
 )
-from raftkit_core.types.log_id import LogId
-from raftkit_core.types.messages import AppendEntriesResponse, Conflict, Success
 
 THREE = membership("n1 n2 n3")
 ZERO = log_id(0, "", 0)

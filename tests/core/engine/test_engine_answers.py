@@ -7,9 +7,9 @@ import pytest
 from core.engine.leading import BLANK, ZERO, ack, answer, lagging, leading, targets, write
 from raftkit_core.engine.commands import QuitLeader, SaveVote
 from raftkit_core.engine.progress import ProgressState
-from raftkit_core.testing.builders import elect, engine_with, flush, log_id, membership, store_of, vote
 from raftkit_core.types.messages import Busy, Conflict, HigherVote, Success
 from raftkit_core.types.metrics import ServerState
+from selftest.builders import elect, engine_with, flush, log_id, membership, store_of, vote
 
 
 @pytest.mark.claim("rule-acks-current-epoch")

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from raftkit_core.engine.commands import AppendInputEntries, Command, Commit, DeleteConflictLog, Respond
 from raftkit_core.network.wire import decode_append, encode_append
-from raftkit_core.testing.builders import engine_with, log_id, membership, membership_entry, vote
 from raftkit_core.types.entry import BLANK, MEMBERSHIP, NORMAL, Entries, Entry
 from raftkit_core.types.entry_log import EntryLog
 from raftkit_core.types.messages import AppendEntriesRequest, Success
+from selftest.builders import engine_with, log_id, membership, membership_entry, vote
 
 pytestmark = pytest.mark.slow
 

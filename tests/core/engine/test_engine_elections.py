@@ -8,7 +8,11 @@ from core.engine.election_checks import LAST, MINE, THREE, ZERO, ask, candidate,
 from raftkit_core.engine.commands import AppendInputEntries, QuitLeader, Respond, SaveVote, SendPreVote, SendVote
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.errors import NotAllowed, NotInMembers
-from raftkit_core.testing.builders import (
+from raftkit_core.types.membership import Membership
+from raftkit_core.types.messages import VoteRequest, VoteResponse
+from raftkit_core.types.metrics import ServerState
+from raftkit_core.types.vote import ZERO_VOTE, Vote
+from selftest.builders import (
     elect,
     engine_with,
     flush,
@@ -20,10 +24,6 @@ from raftkit_core.testing.builders import (
     stored,
     vote,
 )
-from raftkit_core.types.membership import Membership
-from raftkit_core.types.messages import VoteRequest, VoteResponse
-from raftkit_core.types.metrics import ServerState
-from raftkit_core.types.vote import ZERO_VOTE, Vote
 
 # --- start ------------------------------------------------------------------------------------------------------------
 

@@ -5,9 +5,9 @@ import pytest
 from core.engine.election_checks import LAST, MINE, ZERO, ask, voter
 from raftkit_core.engine.commands import SaveVote, SendPreVote
 from raftkit_core.engine.membership_state import MembershipState
-from raftkit_core.testing.builders import flush, grant, log_id, membership, stored, vote
 from raftkit_core.types.membership import Membership, Node
 from raftkit_core.types.messages import HeartbeatRequest
+from selftest.builders import flush, grant, log_id, membership, stored, vote
 
 OLDER = log_id(1, "n1", 1)
 WITH_ME = membership("n2 n3 n4", learners="n1")

@@ -16,17 +16,6 @@ from raftkit_core.engine.commands import (
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.errors import CommitContradicted
-from raftkit_core.testing.builders import (
-    engine_with,
-    entry,
-    flush,
-    log_id,
-    log_ids,
-    membership,
-    membership_entry,
-    stored,
-    vote,
-)
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.messages import (
@@ -39,6 +28,17 @@ from raftkit_core.types.messages import (
 )
 from raftkit_core.types.metrics import ServerState
 from raftkit_core.types.vote import Vote
+from selftest.builders import (
+    engine_with,
+    entry,
+    flush,
+    log_id,
+    log_ids,
+    membership,
+    membership_entry,
+    stored,
+    vote,
+)
 
 
 def append(

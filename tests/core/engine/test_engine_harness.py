@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftkit_core.testing.selftest.engines.harness import EngineHarness
-from raftkit_core.testing.selftest.engines.run import run, run_seed
-from raftkit_core.testing.selftest.engines.scenario import ENGINE_PROFILES, EngineScenario, plan
 from raftkit_core.testing.simulation.script import NO_FAULTS, EngineAction
 from raftkit_core.types.log_id import index_of
+from selftest.engines.harness import EngineHarness
+from selftest.engines.run import run, run_seed
+from selftest.engines.scenario import ENGINE_PROFILES, EngineScenario, plan
 
 pytestmark = pytest.mark.slow
 

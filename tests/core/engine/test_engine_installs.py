@@ -9,7 +9,6 @@ from core.engine.snapshot_checks import DONE, installed, receive
 from raftkit_core.engine.commands import DeleteConflictLog, InstallSnapshot, PurgeLog, Respond, SaveVote, SendPreVote
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.errors import CommitContradicted, PeerBusy, StorageCorrupt
-from raftkit_core.testing.builders import entry, flush, log_id, membership, snapshot_meta, store_of, stored, vote
 from raftkit_core.types.messages import (
     AppendEntriesRequest,
     Busy,
@@ -20,6 +19,7 @@ from raftkit_core.types.messages import (
     VoteResponse,
 )
 from raftkit_core.types.metrics import ServerState
+from selftest.builders import entry, flush, log_id, membership, snapshot_meta, store_of, stored, vote
 
 FOUR = membership("n1 n2 n3 n4")
 

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkit_core.engine.io_state import IoState
-from raftkit_core.testing.builders import log_id
 from raftkit_core.types.log_id import LogId, index_of
+from selftest.builders import log_id
 
 
 class Disk:

@@ -9,9 +9,9 @@ from core.engine.leading import ack, answer, lagging, targets, write
 from raftkit_core.engine.commands import PurgeLog, ReplicateSnapshot
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.handlers.snapshot import KEPT_LEAST_BYTES, KEPT_SNAPSHOTS
-from raftkit_core.testing.builders import flush, log_id, snapshot_meta, store_of
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.messages import Busy, Conflict, InstallSnapshotResponse
+from selftest.builders import flush, log_id, snapshot_meta, store_of
 
 MIB = 1024 * 1024
 PIECE = bytes(MIB)

@@ -7,11 +7,11 @@ import pytest
 from core.engine.lease_checks import LEADER, THREE, ZERO, ask, following, heard, leading
 from raftkit_core.engine.commands import QuitLeader, SaveVote, SendPreVote
 from raftkit_core.errors import QuorumNotEnough
-from raftkit_core.testing.builders import engine_with, flush, log_id, membership, membership_entry, node, vote
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import AddVoterIds, Membership
 from raftkit_core.types.messages import AppendEntriesRequest, HeartbeatRequest, Success, VoteRequest
 from raftkit_core.types.metrics import ServerState
+from selftest.builders import engine_with, flush, log_id, membership, membership_entry, node, vote
 
 # --- holds ------------------------------------------------------------------------------------------------------------
 

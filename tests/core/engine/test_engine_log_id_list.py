@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkit_core.engine.log_id_list import LogIdList
-from raftkit_core.testing.builders import log_id, log_ids
 from raftkit_core.types.log_id import LogId
+from selftest.builders import log_id, log_ids
 
 
 @pytest.mark.slow

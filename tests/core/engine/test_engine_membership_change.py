@@ -17,18 +17,6 @@ from raftkit_core.errors import (
     QuorumWouldBeLost,
     StoreIdChange,
 )
-from raftkit_core.testing.builders import (
-    elect,
-    engine_with,
-    flush,
-    log_id,
-    membership,
-    membership_entry,
-    node,
-    store_of,
-    stored,
-    vote,
-)
 from raftkit_core.types.entry import decode_membership
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import (
@@ -45,6 +33,18 @@ from raftkit_core.types.membership import (
     SetNodes,
 )
 from raftkit_core.types.messages import Success
+from selftest.builders import (
+    elect,
+    engine_with,
+    flush,
+    log_id,
+    membership,
+    membership_entry,
+    node,
+    store_of,
+    stored,
+    vote,
+)
 
 ZERO = log_id(0, "", 0)
 BASE = membership("n1 n2 n3", learners="n4")

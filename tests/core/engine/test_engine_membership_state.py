@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkit_core.engine.membership_state import MembershipState
-from raftkit_core.testing.builders import log_id, membership, stored
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
+from selftest.builders import log_id, membership, stored
 
 
 def at(index: int, term: int = 1) -> StoredMembership:

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from raftkit_core.engine.inflight import Inflight
 from raftkit_core.engine.progress import ProgressEntry, ProgressState
-from raftkit_core.testing.builders import log_id
 from raftkit_core.types.log_id import index_of
+from selftest.builders import log_id
 
 
 def pipelining(matching: int, *sent: tuple[int, int]) -> ProgressEntry:

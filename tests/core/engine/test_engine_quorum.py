@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkit_core.engine.quorum import quorum_log_id, quorum_value
-from raftkit_core.testing.builders import log_id
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node
+from selftest.builders import log_id
 
 VOTERS = ["n1", "n2", "n3", "n4", "n5", "n6"]
 CONFIGS = st.lists(st.lists(st.sampled_from(VOTERS), min_size=1, unique=True), min_size=1, max_size=3)

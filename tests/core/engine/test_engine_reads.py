@@ -8,8 +8,8 @@ from core.engine.lease_checks import NOOP, ZERO, following, heard, leading, read
 from raftkit_core.engine.commands import ConfirmRead, Respond, SendHeartbeat
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import ForwardToLeader, QuorumNotEnough
-from raftkit_core.testing.builders import flush, log_id, membership, vote
 from raftkit_core.types.messages import HeartbeatRequest
+from selftest.builders import flush, log_id, membership, vote
 
 
 @pytest.mark.claim("rule-read-joins-round")

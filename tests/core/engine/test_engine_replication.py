@@ -15,10 +15,10 @@ from raftkit_core.engine.commands import (
     SendHeartbeat,
 )
 from raftkit_core.engine.engine import Engine
-from raftkit_core.testing.builders import blank, elect, engine_with, entry, flush, log_id, membership, store_of, vote
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.messages import Success
 from raftkit_core.types.metrics import ServerState
+from selftest.builders import blank, elect, engine_with, entry, flush, log_id, membership, store_of, vote
 
 # --- a new leader -----------------------------------------------------------------------------------------------------
 

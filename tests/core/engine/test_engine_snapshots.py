@@ -12,8 +12,8 @@ from raftkit_core.engine.commands import BuildSnapshot, Commit, DeleteConflictLo
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.handlers.snapshot import PURGE_STEP_BYTES, PURGE_STEP_ENTRIES
 from raftkit_core.errors import StorageCorrupt
-from raftkit_core.testing.builders import entry, flush, log_id, log_ids, snapshot_meta
 from raftkit_core.types.messages import AppendEntriesRequest
+from selftest.builders import entry, flush, log_id, log_ids, snapshot_meta
 
 
 def commit(engine: Engine, index: int) -> list[object]:

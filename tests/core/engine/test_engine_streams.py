@@ -16,7 +16,9 @@ from raftkit_core.engine.commands import (
 )
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.progress import ProgressState
-from raftkit_core.testing.builders import (
+from raftkit_core.types.membership import AddNodes, RemoveNodes, RemoveVoters
+from raftkit_core.types.messages import Conflict, HigherVote, InstallSnapshotResponse, Success
+from selftest.builders import (
     elect,
     engine_with,
     flush,
@@ -27,8 +29,6 @@ from raftkit_core.testing.builders import (
     store_of,
     vote,
 )
-from raftkit_core.types.membership import AddNodes, RemoveNodes, RemoveVoters
-from raftkit_core.types.messages import Conflict, HigherVote, InstallSnapshotResponse, Success
 
 # --- windows and probes -----------------------------------------------------------------------------------------------
 

@@ -18,19 +18,6 @@ from raftkit_core.engine.commands import (
     SendVote,
 )
 from raftkit_core.engine.engine import Engine
-from raftkit_core.testing.builders import (
-    elect,
-    engine_with,
-    entry,
-    flush,
-    grant,
-    log_id,
-    log_ids,
-    membership,
-    snapshot_meta,
-    store_of,
-    vote,
-)
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.messages import (
     AppendEntriesRequest,
@@ -43,6 +30,19 @@ from raftkit_core.types.messages import (
     Success,
     VoteRequest,
     VoteResponse,
+)
+from selftest.builders import (
+    elect,
+    engine_with,
+    entry,
+    flush,
+    grant,
+    log_id,
+    log_ids,
+    membership,
+    snapshot_meta,
+    store_of,
+    vote,
 )
 
 THREE = membership("n1 n2 n3")

@@ -6,9 +6,9 @@ import pytest
 
 from core.engine.leading import BLANK, LEADING, THREE, ZERO, ack, leading, write
 from raftkit_core.errors import ConditionFailed, ForwardToLeader, Overloaded
-from raftkit_core.testing.builders import elect, engine_with, flush, vote
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.log_id import LogId
+from selftest.builders import elect, engine_with, flush, vote
 
 # --- limits -----------------------------------------------------------------------------------------------------------
 

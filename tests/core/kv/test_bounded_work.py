@@ -20,7 +20,6 @@ from raftkit_core.kv.history import read_at
 from raftkit_core.kv.queries import answer, read_range
 from raftkit_core.kv.store import run_now
 from raftkit_core.kv.watch import WAKE_WATCHERS, ChangeRing, KvWatch, RangeWatch
-from raftkit_core.testing.simulation.kv_model import KvModel, RandomCommands, read
 from raftkit_core.types.keys import (
     ALL_KEYS,
     Compare,
@@ -36,6 +35,7 @@ from raftkit_core.types.keys import (
 )
 from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction
 from raftkit_core.util.profiling import profiled
+from selftest.nodes.kv_model import KvModel, RandomCommands, read
 
 pytestmark = pytest.mark.virtual_time
 

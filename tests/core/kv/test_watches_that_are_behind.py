@@ -14,10 +14,10 @@ from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.watch import ChangeRing, KvWatch, RangeWatch, has_large_revision, take_at_most
 from raftkit_core.services import watch_resume
 from raftkit_core.testing.cluster import memory_cluster
-from raftkit_core.testing.simulation.kv_model import KvModel, RandomCommands
 from raftkit_core.types.keys import DeleteRange, KeyRange
 from raftkit_core.types.kv import Put, Transaction
 from raftkit_core.util.profiling import profiled
+from selftest.nodes.kv_model import KvModel, RandomCommands
 
 pytestmark = pytest.mark.virtual_time
 

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from counting import Counter
 
 from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.admin.health import is_working
 from raftkit_core.errors import BrokenPlugin, ConfigError, Fatal, LeadershipLost, Stopped, StorageError
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
-from raftkit_core.testing.counting import Counter
 from raftkit_core.testing.virtual_time import VirtualClock
 from raftkit_core.types.kv import Get, Put
 

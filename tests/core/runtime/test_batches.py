@@ -13,9 +13,9 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.runtime.batches import Batch, BatchMaker, Duplicate
 from raftkit_core.system.commands import CloseSession, OpenSession, encode_system_command
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
-from raftkit_core.testing.builders import blank, entry, log_id, membership, membership_entry
 from raftkit_core.types.entry import ENVELOPE_VERSION, Entry, Envelope, encode_envelope, entries_of
 from raftkit_core.types.kv import KV_MACHINE, Put, WriteResult
+from selftest.builders import blank, entry, log_id, membership, membership_entry
 
 CODEC = KvStateMachine().codec
 A = CODEC.encode_command(Put("a", b"1"))

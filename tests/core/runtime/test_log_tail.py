@@ -12,8 +12,8 @@ from tail_reads import read_anywhere
 
 from raftkit_core.runtime import log_writer
 from raftkit_core.runtime.log_writer import LogTail
-from raftkit_core.testing.builders import entry, log_id
 from raftkit_core.types.entry import NORMAL, Entries, Entry, entries_of, payload_bytes
+from selftest.builders import entry, log_id
 
 
 @pytest.mark.slow

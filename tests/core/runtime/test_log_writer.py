@@ -23,10 +23,10 @@ from raftkit_core.errors import StorageError
 from raftkit_core.runtime.log_writer import MAX_BATCH_BYTES, MAX_BATCH_ENTRIES, LogWriter
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
-from raftkit_core.testing.builders import entry, log_id, vote
 from raftkit_core.testing.virtual_time import VirtualClock
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import NORMAL, Entries, Entry, entries_of
+from selftest.builders import entry, log_id, vote
 
 pytestmark = pytest.mark.virtual_time
 

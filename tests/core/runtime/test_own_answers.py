@@ -19,12 +19,12 @@ from raftkit_core.runtime import inbox
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
-from raftkit_core.testing.builders import log_id
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import NORMAL, decode_envelope
 from raftkit_core.types.kv import Put, WriteResult
+from selftest.builders import log_id
 
 pytestmark = pytest.mark.virtual_time
 

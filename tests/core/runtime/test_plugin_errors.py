@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from counting import Add, Counter
 
 from raftkit_core import Config
 from raftkit_core.admin.health import ClusterStatus, verdict
@@ -11,7 +12,6 @@ from raftkit_core.network.lanes import LaneNetwork
 from raftkit_core.runtime.plugin_errors import SHOWN_SECONDS
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster
-from raftkit_core.testing.counting import Add, Counter
 
 pytestmark = pytest.mark.virtual_time
 

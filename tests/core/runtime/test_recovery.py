@@ -22,7 +22,6 @@ from raftkit_core.state_machine.interface import AppliedState, ApplyBatch, Msgsp
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
 from raftkit_core.system.machine import SystemMachine
-from raftkit_core.testing.builders import log_id, membership, membership_entry, vote
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.virtual_time import VirtualClock
 from raftkit_core.types.adapter import AdapterContext
@@ -32,6 +31,7 @@ from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
+from selftest.builders import log_id, membership, membership_entry, vote
 
 pytestmark = pytest.mark.virtual_time
 

@@ -14,12 +14,12 @@ from raftkit_core.runtime.log_writer import LogTail, LogWriter
 from raftkit_core.runtime.replication import ReplicationStream, RequestCache
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
-from raftkit_core.testing.builders import entry, log_id, vote
 from raftkit_core.testing.virtual_time import VirtualClock
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry, entries_of
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.messages import AppendEntriesRequest, AppendEntriesResponse
+from selftest.builders import entry, log_id, vote
 
 pytestmark = pytest.mark.virtual_time
 

@@ -3,8 +3,7 @@
 import asyncio
 
 import pytest
-
-from raftkit_core.testing.counting import Add, Counter
+from counting import Add, Counter
 
 pytestmark = pytest.mark.slow
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 from cluster_steps import ALL, others
+from counting import Add, Counter
 from session_checks import clear, counters, lose_answers, lose_requests, opened, sessions_of, total
 
 from raftkit_core.errors import BadRequest, OutcomeUnknown, ResultForgotten, SessionExpired
 from raftkit_core.network.disturbances import DROP
 from raftkit_core.sessions.client import Serials
 from raftkit_core.testing.cluster import memory_cluster, outcome
-from raftkit_core.testing.counting import Add, Counter
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.operations import CloseSession, KeepSession, OpenSession

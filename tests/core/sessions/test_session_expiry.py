@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 from cluster_steps import ALL, others
+from counting import Add, Counter
 from session_checks import clear, counters, lose_answers, lose_requests, opened, sessions_gone, sessions_of, total
 
 from raftkit_core.errors import ForwardToLeader, OutcomeUnknown, QuorumNotEnough, RaftError, SessionExpired
 from raftkit_core.network.disturbances import DROP
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster, outcome
-from raftkit_core.testing.counting import Add, Counter
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.entry import NORMAL, decode_envelope
 from raftkit_core.types.operations import KeepSession, SessionKept

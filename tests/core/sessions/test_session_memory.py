@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 from cluster_steps import ALL, others
+from counting import Add, Counter
 from session_checks import counters, opened, sessions_gone, total
 
 from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.errors import BadCommand, CommandRejected, NotApplied, PreconditionFailed, ResultForgotten
 from raftkit_core.services.writes import Session
 from raftkit_core.testing.cluster import memory_cluster, outcome
-from raftkit_core.testing.counting import Add, Counter
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import CompareAndSet, Get, Put
 from raftkit_core.types.log_id import index_of

@@ -6,11 +6,11 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from counting import Add
 from library_nodes import cluster, encode, proxy
 
 from raftkit_core.errors import OutcomeUnknown, Unreachable
 from raftkit_core.testing.cluster import outcome
-from raftkit_core.testing.counting import Add
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client
 from raftkit_http.client import pipeline

@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from counting import Add
 from library_nodes import cluster, counted, encode, proxy
 
 from raftkit_core.errors import (
@@ -18,7 +19,6 @@ from raftkit_core.errors import (
     SessionExpired,
 )
 from raftkit_core.testing.cluster import outcome
-from raftkit_core.testing.counting import Add
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import CompareAndSet, Put
 from raftkit_http import Client

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from counting import Add
 from library_nodes import cluster, counted, encode, proxy
 
 from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError, Unreachable
-from raftkit_core.testing.counting import Add
 from raftkit_core.types.kv import Put
 from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import SyncClient

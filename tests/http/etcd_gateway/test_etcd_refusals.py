@@ -6,10 +6,10 @@ import asyncio
 from typing import Any
 
 import pytest
+from counting import Counter
 from served_gateway import EVERY_KEY, b64, gateway
 
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.testing.counting import Counter
 from raftkit_core.types.kv import KV_NEW_IN, Put
 from raftkit_http.etcd import keys
 from raftkit_http.etcd.requests import DeleteRangeRequest, PutRequest, TxnRequest, decode_request

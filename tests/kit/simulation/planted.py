@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from raftkit_core.testing.selftest.mutants import applied
+from selftest.mutants import applied
 
 _stack = ExitStack()
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftkit_core.testing.selftest.engines.harness import EngineHarness
-from raftkit_core.testing.selftest.engines.node import Asked, HarnessNode
-from raftkit_core.testing.selftest.engines.scenario import EngineScenario
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.messages import VoteRequest
 from raftkit_core.types.vote import LeaderId, Vote
+from selftest.engines.harness import EngineHarness
+from selftest.engines.node import Asked, HarnessNode
+from selftest.engines.scenario import EngineScenario
 
 
 @pytest.fixture

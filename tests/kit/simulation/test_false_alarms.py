@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftkit_core.testing.selftest.engines import run as engine_run
-from raftkit_core.testing.selftest.nodes.run import run, run_seed
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario
 from raftkit_core.testing.simulation.script import LEADER, RuntimeAction
+from selftest.engines import run as engine_run
+from selftest.nodes.run import run, run_seed
 
 pytestmark = pytest.mark.slow
 

@@ -178,8 +178,8 @@ async def test_v12_a_quick_restart_causes_at_most_one_election(who: str) -> None
 
 def test_v3_a_quorum_serves_while_the_other_nodes_stay_broken() -> None:
     """Runs seeds in which the nodes outside one quorum stay down, cannot send, or cannot receive."""
-    from raftkit_core.testing.selftest.nodes.run import run
     from raftkit_core.testing.simulation.runtime_scenario import plan
+    from selftest.nodes.run import run
 
     endings: dict[str, int] = {}
     for seed in range(60):

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from raftkit_core.engine.leader import Leader
-from raftkit_core.testing.selftest.engines.run import run_seed
-from raftkit_core.testing.selftest.harnesses import HARNESSES
-from raftkit_core.testing.selftest.mutants import MUTANTS, applied
-from raftkit_core.testing.selftest.mutants.score import countable, load, seeds_to_try, soon_killed
-from raftkit_core.testing.selftest.report import MISFIT
+from selftest.engines.run import run_seed
+from selftest.harnesses import HARNESSES
+from selftest.mutants import MUTANTS, applied
+from selftest.mutants.score import countable, load, seeds_to_try, soon_killed
+from selftest.report import MISFIT
 
 RECORDS = load()
 
@@ -66,7 +66,7 @@ QUICK = [each.id for each in countable() if each.ring == "engine" and RECORDS[ea
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", QUICK[::3])
 def test_simulator_finds_mutant(mutant: str) -> None:
-    """Tests every third mutant of the engine harness; ``raftkit sim --ci`` tests all of both harnesses."""
+    """Tests every third mutant of the engine harness; ``python tests/selftest --ci`` tests all of both harnesses."""
     record = RECORDS[mutant]
     ring = HARNESSES[MUTANTS[mutant].ring]
     plans = (ring.plan(seed, record.profile, seconds=ring.seconds) for seed in seeds_to_try(mutant, record))

@@ -11,7 +11,6 @@ import pytest
 from raftkit_core.errors import StorageError
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.network.wire import Kind
-from raftkit_core.testing.builders import membership
 from raftkit_core.testing.simulation.oracle import Oracle
 from raftkit_core.testing.simulation.sim_disk import SimDisk
 from raftkit_core.testing.simulation.trace import Trace
@@ -42,6 +41,7 @@ from raftkit_core.types.messages import (
 )
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId, Vote
+from selftest.builders import membership
 
 MEMBERS = membership(["n1", "n2", "n3"])
 

@@ -5,12 +5,12 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from raftkit_core.testing.selftest.harnesses import HARNESSES
-from raftkit_core.testing.selftest.nodes.run import CLIENT_OPERATIONS
-from raftkit_core.testing.selftest.regressions import REGRESSIONS
-from raftkit_core.testing.selftest.shrink import shrink
 from raftkit_core.testing.simulation.quiet_periods import has_quiet_periods, with_quiet_periods
 from raftkit_core.testing.simulation.script import EngineAction
+from selftest.harnesses import HARNESSES
+from selftest.nodes.run import CLIENT_OPERATIONS
+from selftest.regressions import REGRESSIONS
+from selftest.shrink import shrink
 
 QUIET_SEEDS = [seed for seed in range(130) if has_quiet_periods(seed)]
 REQUESTS = CLIENT_OPERATIONS | {"write", "read", "lease_read"}

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftkit_core.testing.selftest.harnesses import HARNESSES
-from raftkit_core.testing.selftest.regressions import REGRESSIONS
+from selftest.harnesses import HARNESSES
+from selftest.regressions import REGRESSIONS
 
 pytestmark = pytest.mark.slow
 

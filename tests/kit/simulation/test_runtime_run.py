@@ -9,14 +9,14 @@ import sys
 import msgspec
 import pytest
 
-from raftkit_core.testing.selftest.nodes.run import run, run_seed
 from raftkit_core.testing.simulation.runtime_scenario import PROFILES, RuntimeScenario, plan
+from selftest.nodes.run import run, run_seed
 
 pytestmark = pytest.mark.slow
 
 PRINT_HASHES = """
 import sys
-from raftkit_core.testing.selftest.nodes.run import run_seed
+from selftest.nodes.run import run_seed
 runs = [(int(seed), "mixed", 3.0) for seed in sys.argv[1:]] + [(1, "upgrades", 4.0)]
 print([run_seed(*run[:2], seconds=run[2]).trace_hash for run in runs])
 """

@@ -7,16 +7,16 @@ import os
 import msgspec
 import pytest
 
-from raftkit_core.testing.selftest import worker
-from raftkit_core.testing.selftest.engines.scenario import EngineScenario, plan
-from raftkit_core.testing.selftest.harnesses import HARNESSES
-from raftkit_core.testing.selftest.mutants.score import load, seeds_to_try
-from raftkit_core.testing.selftest.replaying import pytest_file, replay, run_one, to_text
-from raftkit_core.testing.selftest.report import SeedReport, Violation
-from raftkit_core.testing.selftest.shrink import shrink
-from raftkit_core.testing.selftest.worker import Job, carry_out
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario
 from raftkit_core.testing.simulation.script import LEADER, Disks, EngineAction, Weather
+from selftest import worker
+from selftest.engines.scenario import EngineScenario, plan
+from selftest.harnesses import HARNESSES
+from selftest.mutants.score import load, seeds_to_try
+from selftest.replaying import pytest_file, replay, run_one, to_text
+from selftest.report import SeedReport, Violation
+from selftest.shrink import shrink
+from selftest.worker import Job, carry_out
 
 
 def scenario(*kinds: str) -> EngineScenario:
@@ -144,7 +144,7 @@ def test_a_single_node_and_an_early_end_are_no_violation(ring: str) -> None:
 def test_the_saved_test_fails_with_the_bug_and_names_what_is_wrong(ring: str) -> None:
     mutant = {"engine": "commit-minus-one", "runtime": "vote-left-out-of-the-batch"}[ring]
     seed = finding_seed(ring, mutant, "mixed", 3.0)
-    done = carry_out(Job(1, ring, seed, seconds=3.0, mutant=mutant, shrink_s=20.0, command="raftkit sim"))
+    done = carry_out(Job(1, ring, seed, seconds=3.0, mutant=mutant, shrink_s=20.0, command="python tests/selftest"))
     assert done.report.violation is not None
     assert done.script_actions <= 25
     space: dict[str, object] = {}
@@ -179,5 +179,5 @@ def test_shortening_keeps_the_kind_of_failure(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_the_saved_file_is_valid_python_for_any_message() -> None:
-    text = pytest_file("engine", plan(1, seconds=1.0), Violation("S1", 'S1 """ \\ x'), "raftkit sim --seed 1", None)
+    text = pytest_file("engine", plan(1, seconds=1.0), Violation("S1", 'S1 """ \\ x'), "make sim", None)
     compile(text, "test_saved.py", "exec")

@@ -6,8 +6,8 @@ import pytest
 
 from raftkit_core.errors import LogReversion, StoreInUse
 from raftkit_core.testing import InvariantBroken, Simulation
-from raftkit_core.testing.selftest.mutants import applied
 from raftkit_core.testing.simulation.sim_disk import copy_of
+from selftest.mutants import applied
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -8,9 +8,9 @@ import pytest
 
 from raftkit_core.errors import LevelMismatch, LevelTooLow
 from raftkit_core.testing import InvariantBroken, Simulation
-from raftkit_core.testing.selftest.mutants import applied
-from raftkit_core.testing.selftest.nodes.run import run_seed
 from raftkit_core.testing.simulation.sim_machine import Release1, Release2, Release3
+from selftest.mutants import applied
+from selftest.nodes.run import run_seed
 
 pytestmark = pytest.mark.slow
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftkit_core.testing.selftest.nodes import run as runtime_run
-from raftkit_core.testing.selftest.report import SeedReport
 from raftkit_core.testing.simulation import faults
 from raftkit_core.testing.simulation.runtime_scenario import plan
 from raftkit_core.testing.simulation.script import RuntimeAction
 from raftkit_core.testing.simulation.trace import Trace
+from selftest.nodes import run as runtime_run
+from selftest.report import SeedReport
 
 pytestmark = pytest.mark.slow
 

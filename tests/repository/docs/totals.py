@@ -6,7 +6,7 @@ import re
 import tomllib
 from pathlib import Path
 
-from raftkit_core.testing.selftest.mutants import score
+from selftest.mutants import score
 
 ROOT = Path(__file__).resolve().parents[3]
 RELEASE = ".ci/release"

@@ -37,9 +37,9 @@ print(json.dumps({"compiled": COMPILED, "files": files}))
 
 TRACES = """
 import json
-from raftkit_core.testing.selftest.engines.run import run_seed as on_engines
-from raftkit_core.testing.selftest.engines.scenario import ENGINE_PROFILES
-from raftkit_core.testing.selftest.nodes.run import run_seed as on_nodes
+from selftest.engines.run import run_seed as on_engines
+from selftest.engines.scenario import ENGINE_PROFILES
+from selftest.nodes.run import run_seed as on_nodes
 found = {f"{profile} {seed}": on_engines(seed, profile) for profile in ENGINE_PROFILES for seed in range(4)}
 found |= {f"nodes {seed}": on_nodes(seed, seconds=3.0) for seed in range(2)}
 print(json.dumps({name: [report.trace_hash, str(report.violation), report.steps] for name, report in found.items()}))
@@ -47,7 +47,7 @@ print(json.dumps({name: [report.trace_hash, str(report.violation), report.steps]
 
 MUTANT = """
 from raftkit_core.errors import ConfigError
-from raftkit_core.testing.selftest.mutants import applied
+from selftest.mutants import applied
 try:
     with applied("commit-minus-one"):
         pass

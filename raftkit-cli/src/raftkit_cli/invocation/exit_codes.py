@@ -24,8 +24,6 @@ CONFIG: Final = 9
 """Configuration, plugin or environment (a port in use)."""
 STORAGE: Final = 10
 """A node's stored data is corrupt, locked, retired (barred from further use), or belongs to another node."""
-NOT_COVERED: Final = 11
-"""A check found nothing wrong, but did not exercise all the situations that it requires to pass."""
 ONE_WAY: Final = 12
 """A new release of a class is safe for a rolling deploy, but cannot be rolled back."""
 TIMEOUT: Final = 124
@@ -117,9 +115,6 @@ EXIT_CODES: Final[dict[str, int]] = {
     "CHECK_FAILED": CHECK_FAILED,
     "DEGRADED": CHECK_FAILED,
     "SPLIT": CHECK_FAILED,
-    "SIM_VIOLATION": CHECK_FAILED,
-    "SIM_NOT_COVERED": NOT_COVERED,
-    "SIM_WORKER": UNEXPECTED,
     "NOT_LINEARIZABLE": CHECK_FAILED,
     "DEPLOY_REFUSED": CHECK_FAILED,
     "DEPLOY_ONE_WAY": ONE_WAY,

@@ -9,7 +9,10 @@ from raftkit_core.errors import PeerBusy, StorageError
 from raftkit_core.services.damage import file_watch
 from raftkit_core.storage.data_folder import RestartToRejoin
 from raftkit_core.testing import Simulation
-from raftkit_core.testing.simulation.sim_files import (
+from raftkit_core.testing.simulation.sim_machine import DurableKv
+from raftkit_core.types.kv import Put
+from raftkit_core.types.soundness import LOG
+from selftest.nodes.sim_files import (
     LOG_FOLDER,
     MANIFEST,
     SNAPSHOT_FILE,
@@ -18,9 +21,6 @@ from raftkit_core.testing.simulation.sim_files import (
     FileSnapshots,
     PlainFileLog,
 )
-from raftkit_core.testing.simulation.sim_machine import DurableKv
-from raftkit_core.types.kv import Put
-from raftkit_core.types.soundness import LOG
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -9,7 +9,6 @@ from itertools import accumulate, groupby
 
 from msgspec.structs import replace
 
-from raftkit_core.testing.simulation.kv_model import KvModel, read, records_in
 from raftkit_core.types.keys import (
     DeleteRange,
     If,
@@ -21,6 +20,7 @@ from raftkit_core.types.keys import (
     RangeResult,
 )
 from raftkit_core.types.kv import WriteResult
+from selftest.nodes.kv_model import KvModel, read, records_in
 from suites.client_simulation.etcd_client import SILENCE_SECONDS, StreamEnded
 from suites.client_simulation.rules import Violation, rule
 from suites.client_simulation.rules.reads import position

@@ -2,7 +2,6 @@
 
 from functools import partial
 
-from raftkit_core.testing.simulation.kv_model import KvModel, RandomCommands
 from raftkit_core.types.keys import (
     DeleteRange,
     DeleteResult,
@@ -18,6 +17,7 @@ from raftkit_core.types.keys import (
     Revoke,
 )
 from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction, WriteResult
+from selftest.nodes.kv_model import KvModel, RandomCommands
 
 AREAS = ("register/", "k", "ledger/", "lease/", "bulk/")
 RESULT_TYPES = {
