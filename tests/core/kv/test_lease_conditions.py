@@ -9,8 +9,8 @@ from raftkit_core import Config
 from raftkit_core.errors import LeaseNotFound, Overloaded, RaftError, WaitTimeout
 from raftkit_core.kv.lease_timers import LeaseTimers
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.services import lease_dating
-from raftkit_core.services.leadership import Leadership
+from raftkit_core.requests.leadership import Leadership
+from raftkit_core.services.leases import dating as lease_dating
 from raftkit_core.system.commands import DateLeases
 from raftkit_core.system.lease_dates import LeaseDates
 from raftkit_core.testing.cluster import memory_cluster, outcome

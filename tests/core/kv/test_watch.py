@@ -9,7 +9,7 @@ import pytest
 from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.errors import Compacted, Diverged, RaftError, Stopped
 from raftkit_core.node.raft import Raft
-from raftkit_core.services import query_watch
+from raftkit_core.requests import query_watch
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.types.divergence import DIGEST, Divergence
 from raftkit_core.types.kv import Delete, Get, KvEvent, Put

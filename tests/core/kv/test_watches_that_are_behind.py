@@ -12,7 +12,7 @@ from raftkit_core.errors import Compacted
 from raftkit_core.kv import watch as watching
 from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.watch import ChangeRing, KvWatch, RangeWatch, has_large_revision, take_at_most
-from raftkit_core.services import watch_resume
+from raftkit_core.requests import watch_resume
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.keys import DeleteRange, KeyRange
 from raftkit_core.types.kv import Put, Transaction

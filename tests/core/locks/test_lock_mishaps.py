@@ -15,7 +15,7 @@ from raftkit_core.errors import BadRequest, LockHeld, LockLost, RaftError, Stopp
 from raftkit_core.locks.state import MAX_SESSION_LOCK_REQUESTS, Limits
 from raftkit_core.offline.seed import inspect, seed_cluster
 from raftkit_core.recipes import Lock
-from raftkit_core.services.local_locks import LocalLockCalls
+from raftkit_core.services.locks.local import LocalLockCalls
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.adapter import AdapterContext
@@ -196,7 +196,7 @@ async def test_tokens_rise_across_restored_and_rebuilt_clusters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hours: tuple[int, ...]
 ) -> None:
     # Do not wait for the lock holders of the old cluster.
-    monkeypatch.setattr("raftkit_core.services.locks.SESSION_SECONDS", 0)
+    monkeypatch.setattr("raftkit_core.services.locks.service.SESSION_SECONDS", 0)
     backup, node = tmp_path / "backup", Node("memory:tokens/n1")
     choices: dict[str, Any] = {"storage": "segments:log", "network": "memory:tokens"}
     began = SystemClock().wall()

@@ -18,8 +18,8 @@ from raftkit_core import Config, Replicated, command, query
 from raftkit_core.errors import Overloaded, Stopped, WaitTimeout
 from raftkit_core.replicated.running import frozen
 from raftkit_core.replicated.tracking.shared_view import SharedView
+from raftkit_core.requests.queries import QueryCaller, query_caller
 from raftkit_core.services.classes import queries
-from raftkit_core.services.queries import QueryCaller, query_caller
 from raftkit_core.util.collector import COLLECTOR
 
 pytestmark = pytest.mark.virtual_time

@@ -12,9 +12,9 @@ from raftkit_core.errors import OutcomeUnknown
 from raftkit_core.instrument import Instrument
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.disturbances import DROP
+from raftkit_core.requests import peer_rpc as service
 from raftkit_core.runtime import command_runner
 from raftkit_core.runtime.pending import ClientWriteResponse
-from raftkit_core.services import peer_rpc as service
 from raftkit_core.state_machine.interface import ApplyBatch
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkit_core import Config
-from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.requests.forwarding import Forwarder
 from raftkit_core.services.level_raising import SETTLING_SECONDS
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryLogStorage

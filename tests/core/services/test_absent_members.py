@@ -5,7 +5,7 @@ from in_folders import in_folders
 from waiting import eventually
 
 from raftkit_core import Config, SnapshotPolicy
-from raftkit_core.services import space
+from raftkit_core.services.health import space
 from raftkit_core.types.log_id import index_of
 
 pytestmark = pytest.mark.slow

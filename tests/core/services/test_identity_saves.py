@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raftkit_core.errors import IdentityError, StorageError
-from raftkit_core.services.store_identity import Identity
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.types.identity import StoreIdentity
 

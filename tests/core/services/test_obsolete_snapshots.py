@@ -10,7 +10,7 @@ from waiting import eventually
 
 from raftkit_core.engine.progress import ProgressState
 from raftkit_core.errors import StorageCorrupt
-from raftkit_core.services import obsolete_snapshots
+from raftkit_core.services.health import obsolete_snapshots
 from raftkit_core.storage import file_snapshots
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_sqlite import SqliteKvStateMachine

@@ -8,7 +8,7 @@ from waiting import eventually
 
 from raftkit_core import Config
 from raftkit_core.errors import RaftError
-from raftkit_core.services import leader_faults
+from raftkit_core.services.health import leader_faults
 from raftkit_core.testing import Simulation
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

@@ -10,7 +10,7 @@ from raftkit_core import Config, Replicated, SnapshotPolicy, command
 from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import NoSpace
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.services import space as space_monitor
+from raftkit_core.services.health import space as space_monitor
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import CompareAndSet, Delete, Get, Put, Transaction

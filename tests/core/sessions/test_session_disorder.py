@@ -14,7 +14,7 @@ from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.errors import RaftError
 from raftkit_core.network.disturbances import DROP
 from raftkit_core.node.raft import Raft
-from raftkit_core.services.writes import Session
+from raftkit_core.requests.writes import Session
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster, outcome
 from raftkit_core.testing.inside import Inside

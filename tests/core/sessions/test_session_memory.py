@@ -11,7 +11,7 @@ from session_checks import counters, opened, sessions_gone, total
 
 from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.errors import BadCommand, CommandRejected, NotApplied, PreconditionFailed, ResultForgotten
-from raftkit_core.services.writes import Session
+from raftkit_core.requests.writes import Session
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.kv import CompareAndSet, Get, Put

@@ -10,7 +10,7 @@ from session_checks import sessions_gone, sessions_of
 
 from raftkit_core.errors import BadRequest, ForwardToLeader, OutcomeUnknown, QuorumNotEnough, WaitTimeout
 from raftkit_core.network.disturbances import DROP
-from raftkit_core.services import sessions as session_service
+from raftkit_core.requests import sessions as session_service
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.operations import CloseSession, KeepSession, OpenSession

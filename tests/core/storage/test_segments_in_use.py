@@ -11,7 +11,7 @@ from raftkit_core import Config, Node, open_raft
 from raftkit_core.config import LogBytesSinceLast
 from raftkit_core.offline.verify import verify_store
 from raftkit_core.runtime.recovery import load_log_ids
-from raftkit_core.services import space
+from raftkit_core.services.health import space
 from raftkit_core.storage.file_snapshots import FileSnapshotStorage
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage

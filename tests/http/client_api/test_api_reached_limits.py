@@ -9,7 +9,7 @@ from served_gateway import gateway_of, single_node
 
 from raftkit_core import Replicated, command
 from raftkit_core.replicated.tracking import timers
-from raftkit_core.services import incidents
+from raftkit_core.services.health import incidents
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_http.api.middleware import ApiLimits
 

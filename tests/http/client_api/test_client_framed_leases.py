@@ -9,7 +9,7 @@ import pytest
 from guarded_nodes import Tokens, guarded_node
 
 from raftkit_core.errors import AccessDenied, LeaseNotFound, RaftError
-from raftkit_core.services.leases import LeaseService
+from raftkit_core.services.leases.service import LeaseService
 from raftkit_core.types.keys import LeaseStatus
 from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.routes import framed_queries

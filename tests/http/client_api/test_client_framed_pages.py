@@ -14,7 +14,7 @@ from guarded_nodes import Tokens, guarded_node
 from raftkit_core.admin.tokens import revoke_token
 from raftkit_core.errors import AccessDenied, Overloaded, RaftError
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.services.query_queue import _Kind
+from raftkit_core.requests.query_queue import _Kind
 from raftkit_core.types.keys import Compare, If, KeyRange, PutRecord, Range
 from raftkit_http import SyncClient
 from raftkit_http.api.middleware import Call

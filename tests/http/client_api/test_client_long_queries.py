@@ -10,7 +10,7 @@ import pytest
 from raftkit_core import Node, Replicated, command, open_raft, query
 from raftkit_core.admin.tokens import new_token
 from raftkit_core.errors import WaitTimeout
-from raftkit_core.services.queries import query_caller
+from raftkit_core.requests.queries import query_caller
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.security import Security
 from raftkit_http import Client

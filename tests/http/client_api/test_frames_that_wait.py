@@ -7,7 +7,7 @@ from served_gateway import gateway
 
 from raftkit_core import Raft
 from raftkit_core.config import ReadPolicy
-from raftkit_core.services.leases import LeaseService
+from raftkit_core.services.leases.service import LeaseService
 from raftkit_http import Client
 from raftkit_http.client import transport
 from raftkit_http.routes import framed_pages, frames

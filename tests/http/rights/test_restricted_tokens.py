@@ -26,7 +26,7 @@ from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, ConfigError, LeaseNotFound
 from raftkit_core.recipes import Delivery, WorkQueue
 from raftkit_core.replicated.schema import Exact
-from raftkit_core.services.writes import Writes
+from raftkit_core.requests.writes import Writes
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, PutRecord, Revoke
 from raftkit_core.types.kv import Put

@@ -38,7 +38,7 @@ def test_only_records_models_and_legacy_know_the_record_libraries():
 def test_services_assign_nothing_in_the_objects_of_the_loop():
     targets = [
         f"{ast.unparse(node)} in {file}"
-        for file, node in nodes_in("services/**/*.py") + nodes_in("node/services.py")
+        for file, node in nodes_in("requests/*.py") + nodes_in("services/**/*.py") + nodes_in("node/services.py")
         if isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load)
     ]
     assert targets

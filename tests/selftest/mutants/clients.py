@@ -11,13 +11,13 @@ import msgspec
 from raftkit_core.engine.commands import DeleteConflictLog
 from raftkit_core.errors import NotApplied, OutcomeUnknown, RaftError
 from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.requests.batch_outcomes import BatchOutcomes
+from raftkit_core.requests.forward_batches import ForwardBatches, Outcomes
+from raftkit_core.requests.reads import LinearizableReads, SharedReadIndex
+from raftkit_core.requests.store_identity import MemberProcesses
 from raftkit_core.runtime.command_runner import CommandRunner
 from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
-from raftkit_core.services.batch_outcomes import BatchOutcomes
-from raftkit_core.services.forward_batches import ForwardBatches, Outcomes
-from raftkit_core.services.reads import LinearizableReads, SharedReadIndex
-from raftkit_core.services.store_identity import MemberProcesses
 from raftkit_core.state_machine.interface import AppliedEntries
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.kv import WriteResult

@@ -14,8 +14,8 @@ from raftkit_core.kv.draft import Draft
 from raftkit_core.kv.lease_timers import LeaseTimers
 from raftkit_core.kv.memory_state import MemoryState
 from raftkit_core.node.keys import RaftKeys
-from raftkit_core.services import watch_resume
-from raftkit_core.services.leases import LeaseService, _Term
+from raftkit_core.requests import watch_resume
+from raftkit_core.services.leases.service import LeaseService, _Term
 from raftkit_core.types.keys import If, KeyChange, KeyRecord, Lease, LeaseStatus, RangeResult
 from raftkit_core.types.operations import KeepLease
 from selftest.mutants.mutant import Original, Patch, around, instead_of, mutant

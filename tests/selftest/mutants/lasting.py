@@ -8,7 +8,7 @@ from raftkit_core.engine.parts import EngineParts
 from raftkit_core.engine.progress import ProgressEntry
 from raftkit_core.runtime.catch_up import CatchUp
 from raftkit_core.runtime.disk_speed import DiskSpeed
-from raftkit_core.services.leader_faults import LeaderFaults
+from raftkit_core.services.health.leader_faults import LeaderFaults
 from raftkit_core.types.messages import AppendEntriesResponse
 from selftest.mutants.mutant import Patch, instead_of, mutant
 

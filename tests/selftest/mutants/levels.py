@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftkit_core.requests.writes import Envelopes
 from raftkit_core.runtime.batches import BatchMaker
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.services.level_raising import LevelRaising
-from raftkit_core.services.writes import Envelopes
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.testing.simulation.sim_machine import Cells, Release1, Release3

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from raftkit_core.locks.client import LockKeeper
 from raftkit_core.locks.state import Line, LockRecord, LockTable
+from raftkit_core.requests import sessions as session_service
 from raftkit_core.runtime.session_expiry import SessionKeeper
-from raftkit_core.services import locks as lock_service
-from raftkit_core.services import sessions as session_service
+from raftkit_core.services.locks import service as lock_service
 from raftkit_core.sessions.state import Sessions
 from raftkit_core.system.commands import CloseSession
 from raftkit_core.system.machine import SystemMachine, Tokens

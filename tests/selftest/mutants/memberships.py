@@ -13,7 +13,7 @@ from raftkit_core.engine.handlers.replication import ReplicationHandler
 from raftkit_core.engine.handlers.vote import VoteHandler
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.parts import EngineParts
-from raftkit_core.services.peer_rpc import PeerService
+from raftkit_core.requests.peer_rpc import PeerService
 from raftkit_core.types.log_id import LogId, index_of, max_log_id
 from raftkit_core.types.membership import Membership, StoredMembership
 from selftest.mutants.mutant import Original, Patch, around, instead_of, mutant

@@ -9,9 +9,9 @@ from typing import Any
 from raftkit_core.config import ReadPolicy
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import RaftError, SessionExpired
+from raftkit_core.requests.sessions import SessionService
 from raftkit_core.runtime import batches
 from raftkit_core.runtime.session_expiry import SessionKeeper
-from raftkit_core.services.sessions import SessionService
 from raftkit_core.sessions import client as client_session
 from raftkit_core.sessions.client import KEEPALIVE_RETRY_SECONDS, ClientSession, Serials
 from raftkit_core.sessions.state import Change, Remembered, Sessions

@@ -8,10 +8,10 @@ from raftkit_core.engine.leader import Leader
 from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.replicated.running.machine import Fired, ReplicatedMachine
 from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers
-from raftkit_core.services import reads
+from raftkit_core.requests import reads
+from raftkit_core.requests.leadership import Leadership
+from raftkit_core.services.classes.timers import TimerService
 from raftkit_core.services.classes.watched_queries import WatchedQueries
-from raftkit_core.services.leadership import Leadership
-from raftkit_core.services.timers import TimerService
 from raftkit_core.types.log_id import index_of
 from selftest.mutants.mutant import Patch, mutant
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from raftkit_core.admin.restore import Restore
 from raftkit_core.errors import OutcomeUnknown, RaftError, Unreachable
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.services import locks
+from raftkit_core.services.locks import service as locks
 from raftkit_core.storage.snapshot_format import read_snapshot
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.linearizability import Operation, Report, judge

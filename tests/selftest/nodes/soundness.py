@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.wire import Kind
-from raftkit_core.services.space import Disk
+from raftkit_core.services.health.space import Disk
 from raftkit_core.state_machine.interface import ApplyBatch, RaftStateMachine
 from raftkit_core.system.commands import SetFoundWrong, decode_system_command
 from raftkit_core.system.machine import SYSTEM_MACHINE

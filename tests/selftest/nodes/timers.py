@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 from raftkit_core.errors import RaftError, WaitTimeout
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.methods import command, query
-from raftkit_core.services.cluster_time import CURRENT_MS
+from raftkit_core.requests.cluster_time import CURRENT_MS
 from raftkit_core.testing.simulation.script import RuntimeAction
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.types.ids import NodeId

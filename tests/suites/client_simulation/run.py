@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from simulated_machine import simulated_machine
 
-from raftkit_core.services.batch_outcomes import BatchOutcomes
+from raftkit_core.requests.batch_outcomes import BatchOutcomes
 from raftkit_core.testing.virtual_time import OWNER, VirtualDeadlock
 from raftkit_http import Client
 from raftkit_http.client import channels

@@ -91,10 +91,10 @@ def test_accepted_input_survives_a_round_trip(kind: wire.Kind) -> None:
 def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
     """Fails for a new decoder until it is listed here, with the target that fuzzes it or the reason why none does."""
     reached = {
-        "raftkit-core/src/raftkit_core/services/forwarding.py": "a forwarded body: refused as BadRequest, as api.*",
-        "raftkit-core/src/raftkit_core/services/membership.py": "only what it has just encoded",
+        "raftkit-core/src/raftkit_core/requests/forwarding.py": "a forwarded body: refused as BadRequest, as api.*",
+        "raftkit-core/src/raftkit_core/services/members/changes.py": "only what it has just encoded",
         "raftkit-core/src/raftkit_core/util/upgrade_hints.py": "the installer's note on raftkit-core's origin",
-        "raftkit-core/src/raftkit_core/services/host.py": "only what it has just encoded",
+        "raftkit-core/src/raftkit_core/requests/host.py": "only what it has just encoded",
         "raftkit-core/src/raftkit_core/runtime/held_writes.py": "only what it has just encoded",
         "raftkit-core/src/raftkit_core/runtime/effect_entries.py": "an envelope, as entry.*",
         "raftkit-core/src/raftkit_core/storage/data_folder.py": "rejoin.file",

@@ -7,8 +7,8 @@ from raftkit_core.kv import watch
 from raftkit_core.recipes import work_queue
 from raftkit_core.replicated.leader import working_copy
 from raftkit_core.replicated.tracking import timers
+from raftkit_core.requests import sessions
 from raftkit_core.runtime import disk_speed, events, lock_waiters, peers, state_machine_worker, stats
-from raftkit_core.services import sessions
 from raftkit_core.services.classes.leader_runs import slow_methods
 from raftkit_core.storage.segments import store
 from raftkit_core.system import autopilot, levels, outcomes

@@ -23,6 +23,8 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.replicated.leader.machine import LeaderMachine
+from raftkit_core.requests.peer_rpc import PeerService
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.index_jump import jump_before_loading, may_jump, publish_ahead
 from raftkit_core.runtime.log_writer import LogWriter
@@ -37,8 +39,6 @@ from raftkit_core.runtime.stored_commands import check_stored_commands
 from raftkit_core.services.classes.leader_runs.runner import LeaderRuns
 from raftkit_core.services.damage.rejoin import Rejoiner
 from raftkit_core.services.divergence.initial_state import record_initial_digest
-from raftkit_core.services.peer_rpc import PeerService
-from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.data_folder import DataFolder, Rejoin

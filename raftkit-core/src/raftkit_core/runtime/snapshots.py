@@ -15,11 +15,11 @@ same log id. It is published, that is, made the node's current snapshot, whole o
    transfer, and ``snapshots.py:SnapshotTransfers.send`` runs it.
 5. ``network/lanes.py:LaneNetwork.install_snapshot`` offers the snapshot and learns where to resume. The transport sends
    the chunks (``raftkit_http/peer/snapshots.py``).
-6. On the peer, ``services/peer_rpc.py:PeerService.install_snapshot`` collects them.
+6. On the peer, ``requests/peer_rpc.py:PeerService.install_snapshot`` collects them.
 7. ``state_machine_worker.py:StateMachineWorker._install`` first makes the snapshot durable, and then restores the
    machine from it.
 8. ``engine/handlers/following.py:FollowingHandler.on_snapshot_installed`` updates the log and the membership.
-9. Beside a durable machine, ``services/obsolete_snapshots.py`` deletes it once the log has left it behind.
+9. Beside a durable machine, ``services/health/obsolete_snapshots.py`` deletes it once the log has left it behind.
 
 After a failed transfer, ``replication.py:ReplicationStream.snapshot_failed`` backs off, and the leader probes the peer
 again.

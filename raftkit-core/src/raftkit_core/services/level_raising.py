@@ -18,11 +18,11 @@ from contextlib import suppress
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import Fatal, RaftError
+from raftkit_core.requests.controls import Trigger
+from raftkit_core.requests.host import ServiceHost
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import LogView
-from raftkit_core.services.controls import Trigger
-from raftkit_core.services.host import ServiceHost
-from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.system.commands import RaiseLevel

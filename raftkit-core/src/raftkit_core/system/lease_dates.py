@@ -1,7 +1,7 @@
 """The cluster times from which a new leader counts the long leases of ``kv/1``. Each is an upper bound.
 
 The ids of leases grow with the log. So one *mark* dates all leases up to its id that no earlier mark dates. Only a
-lease that was kept alive has a time of its own, its *renewal*. ``services/lease_dating.py`` writes both.
+lease that was kept alive has a time of its own, its *renewal*. ``services/leases/dating.py`` writes both.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.memory import MemoryHub, MemoryNetworkFactory
 from raftkit_core.node.raft import Raft
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
-from raftkit_core.services.host import Service
+from raftkit_core.requests.host import Service
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.testing.virtual_time import VirtualClock

@@ -5,8 +5,8 @@ from __future__ import annotations
 from raftkit_core.engine.engine import Engine
 from raftkit_core.locks.state import LockTable
 from raftkit_core.node.raft import Raft
+from raftkit_core.requests.peer_rpc import PeerService
 from raftkit_core.runtime.inbox import ClientWrite
-from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.sessions.state import Sessions
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import LogId

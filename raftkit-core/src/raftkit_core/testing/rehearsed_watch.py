@@ -10,8 +10,8 @@ from math import inf
 from typing import Any
 
 from raftkit_core.replicated.running.machine import ReplicatedMachine
-from raftkit_core.services.cluster_time import TICK_SECONDS
-from raftkit_core.services.query_watch import comparable
+from raftkit_core.requests.cluster_time import TICK_SECONDS
+from raftkit_core.requests.query_watch import comparable
 from raftkit_core.util.waiting import Waiting, current_waiting, pause, run_blocking
 
 MAX_CLOCK_ADVANCES = 10_000

@@ -1,4 +1,4 @@
-"""What nodes store and exchange to agree on skipping an entry. The protocol is described in ``services/skips.py``."""
+"""What nodes store and exchange to agree on skipping an entry. The protocol is described in ``requests/skips.py``."""
 
 from __future__ import annotations
 

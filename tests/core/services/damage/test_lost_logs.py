@@ -13,7 +13,7 @@ from waiting import eventually
 from raftkit_core.admin.health import next_step, verdict, why_not_stop
 from raftkit_core.errors import NeedsRejoin, RaftError
 from raftkit_core.services.damage import file_watch
-from raftkit_core.services.space import fullest_disk
+from raftkit_core.services.health.space import fullest_disk
 from raftkit_core.storage.data_folder import DataFolder
 from raftkit_core.storage.guard import damage_error
 from raftkit_core.types.kv import Put

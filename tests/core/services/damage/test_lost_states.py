@@ -8,8 +8,8 @@ from in_folders import in_folders
 from waiting import eventually
 
 from raftkit_core.config import LogsSinceLast
-from raftkit_core.services import obsolete_snapshots, space
 from raftkit_core.services.damage import file_watch
+from raftkit_core.services.health import obsolete_snapshots, space
 from raftkit_core.testing.cluster import outcome
 from raftkit_sqlite import SqliteKvStateMachine
 

@@ -7,10 +7,10 @@ import pytest
 from seeding import seeds
 
 import raftkit_http.client.retry
+from raftkit_core.requests import host, query_queue
+from raftkit_core.requests.forward_window import ForwardWindow
 from raftkit_core.runtime import backlog
 from raftkit_core.runtime.backlog import Backlog
-from raftkit_core.services import host, query_queue
-from raftkit_core.services.forward_window import ForwardWindow
 from raftkit_core.sessions.retry import QueueProgress
 from raftkit_core.types.condition import WriteCondition
 from suites.client_simulation.overload.cases import marked, split

@@ -4,8 +4,8 @@ The target is asked to campaign only once it holds the leader's whole log. That 
 of the term, because it may arrive at any time, and lets the target be elected within the lease. If no target takes over
 in time, the transfer ends, so writes are never refused for long. The leader then regains its lease in a new term.
 
-1. An operator, a shutdown or a service asks for a transfer. ``services/preference.py:LeaderPreference`` does so for a
-   voter with a higher priority. Priorities are tags in the membership (``services/priorities.py``).
+1. An operator, a shutdown or a service asks for a transfer. ``services/autopilot/preference.py:LeaderPreference`` does
+   so for a voter with a higher priority. Priorities are tags in the membership (``services/members/priorities.py``).
 2. ``transfer.py:TransferHandler.ask_if_ready`` asks the target to campaign.
 3. If the target does not take over, ``engine/engine.py:Engine._needs_new_term`` lets the leader be elected again.
 """

@@ -9,5 +9,6 @@ How a node joins:
 4. ``driver.py:Autopilot.act`` confirms contact with the voters, and proposes that change if nothing has changed
    meanwhile.
 
-``policy`` reads and writes the replicated policy, and ``report`` builds the status.
+``policy`` reads and writes the replicated policy, and ``report`` builds the status. ``preference`` moves the
+leadership to the voter with the highest priority.
 """

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from raftkit_core.errors import BadRequest, ConfigError, Overloaded, RaftError
 from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import PeersView
 from raftkit_core.services.autopilot.planner import Announced, Observation
 from raftkit_core.services.autopilot.policy import PolicyStore
-from raftkit_core.services.store_identity import Identity
 from raftkit_core.types.autopilot import (
     MANAGED_TAG,
     MEMBERS_MAX,

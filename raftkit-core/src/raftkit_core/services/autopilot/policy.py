@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.views import LoopView
-from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import SetBarred, SetPolicy
 from raftkit_core.system.machine import AUTOPILOT_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.types.autopilot import AutopilotPolicy

@@ -1,5 +1,5 @@
 """The services of a replicated class. Other services know a class only as a ``ClassMachine``, and import nothing of
-``replicated`` but ``replicated.schema``.
+``replicated``.
 
 - ``reads`` builds the next four, and connects them with the node's reads.
 - ``queries`` decides whether a query runs in the event loop or in a thread.
@@ -8,6 +8,7 @@
 - ``watched_queries`` runs a watched query again when something that it has read has changed.
 - ``data`` serves exports, the change feed and corrections.
 - ``edits`` prepares nodes for an edit of the class.
+- ``timers`` proposes the commands that are due.
 - ``leader_runs/`` decides when the leader runs the commands.
 
 A query runs in the event loop (``queries.py:Queries``). ``replicated/tracking/interrupter.py`` interrupts a long one

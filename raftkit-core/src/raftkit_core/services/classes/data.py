@@ -21,9 +21,9 @@ from raftkit_core.replicated.rows import end_frame, layout_frame
 from raftkit_core.replicated.running.codec import Correction
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State
+from raftkit_core.requests.host import ServiceHost
+from raftkit_core.requests.reads import LinearizableReads
 from raftkit_core.runtime.views import LeaderView
-from raftkit_core.services.host import ServiceHost
-from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.data import (
     AppliedEffect,

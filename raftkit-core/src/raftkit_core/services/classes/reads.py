@@ -7,12 +7,12 @@ from functools import partial
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.requests.reads import LinearizableReads
 from raftkit_core.runtime.views import QueueView
 from raftkit_core.services.classes.lone_queries import LoneQueries
 from raftkit_core.services.classes.queries import Queries
 from raftkit_core.services.classes.short_queries import ShortQueries
 from raftkit_core.services.classes.watched_queries import WatchedQueries
-from raftkit_core.services.reads import LinearizableReads
 
 
 class ClassReads:

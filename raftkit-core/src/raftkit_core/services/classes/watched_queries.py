@@ -20,10 +20,10 @@ from raftkit_core.errors import RaftError
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.tracking.interrupter import Interrupted
 from raftkit_core.replicated.tracking.reads import Readers, Reads
+from raftkit_core.requests.cluster_time import TICK_SECONDS
+from raftkit_core.requests.query_watch import PAUSE_PER_SECOND, WATCH_PAUSE_SECONDS, Watched, comparable
 from raftkit_core.runtime.views import StateView
 from raftkit_core.services.classes.queries import Queries
-from raftkit_core.services.cluster_time import TICK_SECONDS
-from raftkit_core.services.query_watch import PAUSE_PER_SECOND, WATCH_PAUSE_SECONDS, Watched, comparable
 from raftkit_core.util.checkpoint import checkpoint
 
 CHECK_STEP_SECONDS = 0.001

@@ -15,10 +15,10 @@ from pathlib import Path
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import RaftError, StorageError
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.views import LogView
 from raftkit_core.services.damage.rejoin import Rejoiner, restart_error
 from raftkit_core.services.damage.repair import Repair
-from raftkit_core.services.store_identity import Identity
 from raftkit_core.storage.data_folder import DataFolder, Rejoin
 from raftkit_core.storage.file_snapshots import in_thread
 from raftkit_core.storage.guard import damage_behind, may_return

@@ -16,10 +16,10 @@ from zlib import crc32
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import StorageError
+from raftkit_core.requests.host import ServiceHost
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import LogView
 from raftkit_core.services.damage.checks import check_log, check_snapshot, unreadable_entries
-from raftkit_core.services.host import ServiceHost
 from raftkit_core.storage.guard import is_unreadable
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.types.log_id import index_of

@@ -16,13 +16,13 @@ from msgspec.structs import replace
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import RaftError
+from raftkit_core.requests.host import ServiceHost
+from raftkit_core.requests.leadership import Leadership
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.divergence.verdicts import Alarms, Finding, agreeing, judge
-from raftkit_core.services.host import ServiceHost
-from raftkit_core.services.leadership import Leadership
-from raftkit_core.services.membership import MembershipChanges
-from raftkit_core.services.store_identity import Identity
+from raftkit_core.services.members.changes import MembershipChanges
 from raftkit_core.system.commands import SetFoundWrong
 from raftkit_core.system.machine import FOUND_WRONG_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.types.divergence import DIGEST, OUTCOMES, UNEQUAL_START_ADVICE, Divergence, describe_unequal_start

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.stalls import StallDetector
-from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.kv import KV_MACHINE

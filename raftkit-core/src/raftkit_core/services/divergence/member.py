@@ -12,14 +12,14 @@ from functools import partial
 from typing import Any
 
 from raftkit_core.errors import Stopped
+from raftkit_core.requests.host import ServiceHost
+from raftkit_core.requests.jobs import Jobs
+from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.services.damage.repair import Repair
-from raftkit_core.services.host import ServiceHost
-from raftkit_core.services.jobs import Jobs
-from raftkit_core.services.leader_faults import LeaderFaults
-from raftkit_core.services.space import SpaceMonitor
-from raftkit_core.services.store_identity import Identity
+from raftkit_core.services.health.leader_faults import LeaderFaults
+from raftkit_core.services.health.space import SpaceMonitor
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.system.levels import ClusterLevels

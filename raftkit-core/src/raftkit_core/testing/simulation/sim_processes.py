@@ -25,7 +25,7 @@ from raftkit_core.node.raft import Raft
 from raftkit_core.plugins.hookspecs import hookimpl
 from raftkit_core.plugins.manager import LoadedPlugins
 from raftkit_core.plugins.registry import NetworkRegistry, StateMachineRegistry, StorageRegistry
-from raftkit_core.services.host import Service
+from raftkit_core.requests.host import Service
 from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels

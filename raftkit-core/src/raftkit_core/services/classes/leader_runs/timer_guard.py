@@ -13,8 +13,8 @@ from typing import Any
 
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.tracking.timers import Fire, Timer
+from raftkit_core.requests.cluster_time import TICK_SECONDS
 from raftkit_core.runtime.begun_timer import BegunTimer
-from raftkit_core.services.cluster_time import TICK_SECONDS
 from raftkit_core.state_machine.interface import RaftStateMachine
 
 

@@ -13,12 +13,12 @@ from collections import Counter
 from contextlib import suppress
 
 from raftkit_core.errors import RaftError, TransferFailed
+from raftkit_core.requests.controls import Trigger
+from raftkit_core.requests.host import ServiceHost
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
-from raftkit_core.services.controls import Trigger
-from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.level_raising import LevelRaising
-from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.services.members.changes import MembershipChanges
 from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.system.commands import RecordTypes
 from raftkit_core.system.levels import ClusterLevels

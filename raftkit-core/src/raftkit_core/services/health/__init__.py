@@ -1,0 +1,1 @@
+"""Watches this node's disk and its leader, and reports incidents."""

@@ -1,0 +1,1 @@
+"""Serves locks, to clients (:mod:`.service`) and to the program that runs this node (:mod:`.local`)."""

@@ -1,0 +1,1 @@
+"""Changes of the membership (:mod:`.changes`), and what a node records or checks about members."""
