@@ -1,29 +1,21 @@
 """The engine alone: three of them, a message from one is a call of the other, every write is durable at once. Peers
 learn of a commit with the next append, as they mostly do.
 
-    python tests/benchmarks/bench_engine.py                       the engine of this Python
-    python tests/benchmarks/bench_engine.py --and PYTHON          and that of another one, in turns
-
-Prints microseconds inside the three engines per committed entry, for batches of 1, 64 and 256. ``--and`` is for the
-same version as native code (docs/operate/capacity.md): the ratio is what that gives.
+Prints microseconds inside the three engines per committed entry, for batches of 1, 64 and 256.
 """
 
 from __future__ import annotations
 
 import argparse
 import statistics
-import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import perf_counter_ns
 from typing import Any
 
-import msgspec
-
 sys.path.append(str(Path(__file__).parents[1]))
 
-from raftkit_core.engine import COMPILED
 from raftkit_core.engine.commands import (
     AppendInputEntries,
     Command,
@@ -147,37 +139,12 @@ def _nothing() -> None:
     pass
 
 
-class Figures(msgspec.Struct):
-    compiled: bool
-    us: dict[int, float]
-
-
-def measure(seconds: float) -> Figures:
-    return Figures(COMPILED, {batch: per_entry_us(batch, seconds) for batch in BATCHES})
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
-    parser.add_argument("--and", dest="other", metavar="PYTHON", help="another Python with raftkit-core, in turns")
     parser.add_argument("--seconds", type=float, default=0.5, help="length of one run")
-    parser.add_argument("--once", action="store_true", help="one round, as JSON")
-    arguments = parser.parse_args()
-    if arguments.once:
-        sys.stdout.buffer.write(msgspec.json.encode(measure(arguments.seconds)))
-        return
-    pythons = [sys.executable, *([] if arguments.other is None else [arguments.other])]
-    rounds = [[_run(python, arguments.seconds) for python in pythons] for _ in range(ROUNDS)]
-    print(f"{'batch':>6}" + "".join(f"{'native' if one.compiled else 'pure Python':>22}" for one in rounds[0]))
+    seconds = parser.parse_args().seconds
     for batch in BATCHES:
-        medians = [statistics.median(turn[place].us[batch] for turn in rounds) for place in range(len(pythons))]
-        ratio = f"   {medians[0] / medians[1]:.2f} x" if len(medians) > 1 else ""
-        print(f"{batch:>6}" + "".join(f"{median:>19.2f} us" for median in medians) + ratio)
-
-
-def _run(python: str, seconds: float) -> Figures:
-    command = [python, __file__, "--once", "--seconds", str(seconds)]
-    done = subprocess.run(command, check=True, capture_output=True)
-    return msgspec.json.decode(done.stdout, type=Figures)
+        print(f"{batch:>6}{statistics.median(per_entry_us(batch, seconds) for _ in range(ROUNDS)):>10.2f} us")
 
 
 if __name__ == "__main__":

@@ -248,7 +248,6 @@ async def test_calls_queued_when_the_node_fails_are_all_answered() -> None:
         assert all(isinstance(result, Fatal | OutcomeUnknown) for result in told), told
 
 
-@pytest.mark.interpreted("replaces methods of the engine")
 async def test_a_call_that_breaks_the_engine_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: Any, **__: Any) -> None:
         raise AssertionError("a state that cannot be")
@@ -261,7 +260,6 @@ async def test_a_call_that_breaks_the_engine_is_answered(monkeypatch: pytest.Mon
         assert told.value.outcome == "unknown"
 
 
-@pytest.mark.interpreted("replaces methods of the engine")
 async def test_writes_after_one_that_breaks_the_engine_are_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(1) as cluster:
         take, taken = Engine.handle_client_write, []

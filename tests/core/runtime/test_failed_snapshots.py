@@ -134,9 +134,6 @@ async def test_a_transfer_without_files_goes_on_when_there_are_some(at):
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
 async def test_a_node_outlasts_the_loss_of_its_folder_for_snapshots(machine, tmp_path):
-    if machine == "sqlite-kv":
-        pytest.importorskip("raftkit_sqlite", reason="the compiled wheel is tested without adapters")
-
     async def has_failed(count):
         return (await raft.status()).snapshot_failures >= count
 

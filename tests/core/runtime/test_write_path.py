@@ -127,7 +127,6 @@ async def test_a_busy_single_voter_does_not_starve_other_tasks() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.interpreted("replaces methods of the engine")
 @pytest.mark.parametrize("alone", [True, False])
 async def test_a_write_that_breaks_the_engine_stops_the_node_and_is_answered(
     alone: bool, monkeypatch: pytest.MonkeyPatch

@@ -11,10 +11,6 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any, Literal, TypeVar
 
-from raftkit_core.engine import COMPILED
-from raftkit_core.errors import ConfigError
-
-PURE_HINT = "install the pure wheel of raftkit-core"
 Harm = Literal["safety", "liveness"]
 Harness = Literal["engine", "runtime"]
 T = TypeVar("T")
@@ -119,11 +115,9 @@ def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], Plant]:
 def applied(id: str) -> Iterator[Mutant]:
     """Switch a mutant on inside the ``with`` block.
 
-    Raises: KeyError for an unknown id; ConfigError if the engine is native code, which cannot be patched.
+    Raises: KeyError for an unknown id.
     """
     found = MUTANTS[id]
-    if COMPILED:
-        raise ConfigError("mutants work only with the interpreted engine; this one is native code", hint=PURE_HINT)
     patch = Patch()
     try:
         found.apply(patch)

@@ -19,7 +19,6 @@ from typing import Any
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
-from raftkit_core.engine import COMPILED
 from selftest.harnesses import HARNESSES
 from selftest.mutants import MUTANTS
 from selftest.mutants.score import Record, countable, load, seeds_to_try
@@ -125,11 +124,7 @@ class CiRun:
 
     def kill_mutants(self) -> None:
         """Check that every mutant (a deliberate bug) is detected by a recorded seed, or else by one of a
-        bounded search. Skipped if the engine is compiled to native code, where mutants do not work."""
-        if COMPILED:
-            self.invocation.out.note("no mutants: the engine is native code; the pure wheel of raftkit-core has them")
-            self.data["mutants"] = {"mutants": 0, "seeds": 0, "moved": []}
-            return
+        bounded search."""
         observable = {mutant.id for mutant in countable()}
         records = {mutant: record for mutant, record in load().items() if mutant in observable and record.kills}
         self.step(f"{len(records)} mutants")

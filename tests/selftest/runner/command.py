@@ -137,7 +137,6 @@ def _usual_profile(mutant: str | None) -> str:
 def _rings(ring: str, profile: str, mutant: str | None) -> tuple[str, ...]:
     """Return the kinds of simulation ("engine", "runtime") that ``--ring`` selects and that support the fault profile
     and ``mutant``."""
-    from raftkit_core.engine import COMPILED
     from selftest.harnesses import HARNESSES
     from selftest.mutants import MUTANTS
 
@@ -149,8 +148,6 @@ def _rings(ring: str, profile: str, mutant: str | None) -> tuple[str, ...]:
             raise click.UsageError(f"there is no mutant {mutant!r}{suggestion} (--mutant list names them all)")
         if MUTANTS[mutant].ring not in wanted:
             raise click.UsageError(f"the mutant {mutant} lives in the {MUTANTS[mutant].ring} ring")
-        if COMPILED:
-            raise click.UsageError("mutants do not work with the compiled engine: install the pure wheel")
         wanted = (MUTANTS[mutant].ring,)
     rings = tuple(name for name in wanted if profile in HARNESSES[name].profiles)
     if not rings:

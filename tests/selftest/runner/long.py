@@ -18,7 +18,6 @@ import msgspec
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
-from raftkit_core.engine import COMPILED
 from raftkit_core.util.text_files import read_lines
 from selftest.harnesses import HARNESSES
 from selftest.mutants import MUTANTS, score
@@ -84,7 +83,7 @@ class LongRun:
     def left(self) -> Iterator[tuple[Job, str]]:
         """Yield each remaining simulation with the id of its mutant ("" for none). The kinds of simulation are
         interleaved, so that an interrupted run has covered some of each."""
-        mutants = () if COMPILED else score.countable()  # mutants do not work with a compiled engine
+        mutants = score.countable()
         tries = [(mutant, seed) for seed in range(score.SEEDS) for mutant in mutants]
         number = 0
         for share in range(100):

@@ -17,8 +17,3 @@ The algorithm is kept apart from its I/O so that tests and the simulator can rep
 Events enter through ``handle_*`` and ``on_*``; the only output is commands. The runtime reads engine state through
 properties and never writes it. Each command's ``when`` names the log write that must be durable before it runs.
 """
-
-from raftkit_core.engine import quorum as _quorum
-
-COMPILED = _quorum.__file__.endswith((".so", ".pyd"))
-"""Whether this installation's engine is compiled to native code."""
