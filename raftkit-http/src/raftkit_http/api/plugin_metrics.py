@@ -87,7 +87,9 @@ def _metrics_in(collected: Any) -> list[Metric]:
     return families
 
 
-class _Fixed(Collector):
+class Fixed(Collector):
+    """Metrics that have been collected already."""
+
     def __init__(self, families: list[Metric]) -> None:
         self._families = families
 
@@ -113,5 +115,5 @@ def _checked(families: list[Metric], taken: set[str]) -> list[Metric]:
         labels = {label for sample in family.samples for label in sample.labels}
         if wrong := [label for label in labels if label == "group" or not _LABEL_NAME.fullmatch(label)]:
             raise ValueError(f"the label {min(wrong)} is reserved or invalid")
-    page_of(_Fixed(families))  # raises for a value or label of a wrong type
+    page_of(Fixed(families))  # raises for a value or label of a wrong type
     return families
