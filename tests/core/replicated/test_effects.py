@@ -21,7 +21,7 @@ from core.replicated.working_copies import Leader, apply, machine_of, no_checkpo
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.encoding.rules import Rules
-from raftkit_core.replicated.leader import effects, working_copy
+from raftkit_core.replicated.leader import effects, working_state
 from raftkit_core.replicated.leader.effects import Assignment, decode_effect
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.tracking import hashing
@@ -231,7 +231,7 @@ class Archiving(Replicated, run_on="leader"):
 
 
 async def test_an_attribute_that_was_read_inside_another_keeps_its_unapplied_changes(monkeypatch):
-    monkeypatch.setattr(working_copy, "KEPT_ITEMS", 0)
+    monkeypatch.setattr(working_state, "KEPT_ITEMS", 0)
     leader = Leader(Archiving)
     for name in "keep", "count":
         leader.keep(leader.run(call(Archiving, name)))
@@ -248,7 +248,7 @@ async def test_a_command_that_assigns_one_value_keeps_its_timer():
 
 @pytest.mark.slow
 async def test_the_leader_keeps_each_value_once_and_gives_small_copies_back(monkeypatch):
-    monkeypatch.setattr(working_copy, "KEPT_ITEMS", 64 * (working_copy.CONTAINER_ITEMS + 1))
+    monkeypatch.setattr(working_state, "KEPT_ITEMS", 64 * (working_state.CONTAINER_ITEMS + 1))
     leader = Leader(Shop)
     for key in [*range(300), *range(300)]:
         leader.app.group(key).result()

@@ -21,7 +21,7 @@ from core.replicated.test_edited_programs import run
 from core.replicated.working_copies import Leader, apply, finished, machine_of, no_checkpoints, on_leader, restored
 from raftkit_core.errors import CommandRejected, ConfigError, LevelMismatch
 from raftkit_core.replicated.encoding import readers, snapshot_frames
-from raftkit_core.replicated.leader import effects, working_copy
+from raftkit_core.replicated.leader import effects, working_copy, working_state
 from raftkit_core.replicated.running import state
 from raftkit_core.replicated.tracking import view
 from raftkit_core.system.outcomes import MASK
@@ -52,8 +52,8 @@ def check_containers(seed, monkeypatch):
         (view, "SMALL_ITEMS", (0, 1, 64)),
         (snapshot_frames, "FRAME_VALUES", (2, 6, 16_384)),
         (effects, "UNSPLIT_ITEMS", (0, 256)),
-        (working_copy, "COPY_STEP_ITEMS", (2, 1000, 1000)),
-        (working_copy, "KEPT_ITEMS", (0, 0, 70)),
+        (working_state, "COPY_STEP_ITEMS", (2, 1000, 1000)),
+        (working_state, "KEPT_ITEMS", (0, 0, 70)),
     ):
         monkeypatch.setattr(module, name, random.choice(values))
     monkeypatch.setattr(effects, "LONG_LIST_ITEMS", seed % 3)
@@ -164,7 +164,7 @@ def check_records(seed, monkeypatch):
 
 def check_ledgers(seed, monkeypatch):
     random = Random(seed)
-    monkeypatch.setattr(working_copy, "KEPT_ITEMS", random.choice((0, 4000)))
+    monkeypatch.setattr(working_state, "KEPT_ITEMS", random.choice((0, 4000)))
     world = World(random)
     leader = CheckedLeader(world.app, followers=[machine_of(world.app)])
     for _ in range(LEDGER_COMMANDS):
@@ -223,9 +223,9 @@ def read_with_code(self, *arguments):
 
 
 BUGS = {
-    "commands use shared containers": (check_containers, 0, working_copy._WorkingState, "own", state.State.own),
+    "commands use shared containers": (check_containers, 0, working_state.WorkingState, "own", state.State.own),
     "copies are given back early": (check_containers, 10, working_copy.WorkingCopy, "keep", count_as_applied),
-    "changes count as reads": (check_containers, 0, working_copy._WorkingState, "_unless_same", lambda *each: each[2]),
+    "changes count as reads": (check_containers, 0, working_state.WorkingState, "_unless_same", lambda *each: each[2]),
     "snapshots see later effects": (check_containers, 0, state.State, "keep_for_views", lambda *_: None),
     "deques are not hashed": (check_containers, 5, effects, "neighbours_hash", lambda *_: 0),
     "effects run validators": (check_records, 3, readers._Record, "read", read_with_code),

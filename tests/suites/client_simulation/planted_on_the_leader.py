@@ -5,7 +5,8 @@ from zlib import crc32
 from raftkit_core.replicated.encoding.readers import STORED, _Record
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.leader.machine import LeaderMachine
-from raftkit_core.replicated.leader.working_copy import WorkingCopy, _WorkingTimers
+from raftkit_core.replicated.leader.working_copy import WorkingCopy
+from raftkit_core.replicated.leader.working_timers import WorkingTimers
 from raftkit_core.replicated.schema import Method
 from raftkit_core.runtime.effect_entries import EffectEntries
 from raftkit_core.services.classes.leader_runs.copy_keeper import CopyKeeper
@@ -62,7 +63,7 @@ def sends_defaults(original, self, *arguments):
     return self.with_defaults(call) if self.name == "place" else call
 
 
-@around(_WorkingTimers, "changes")
+@around(WorkingTimers, "changes")
 def omits_removals(original, self):
     """Only now and then, or the timer would fire without end."""
     changes, last_id = original(self)

@@ -5,7 +5,7 @@ A buffer that is missing here looks like a leak. So whoever adds one has to name
 
 from raftkit_core.kv import watch
 from raftkit_core.recipes import work_queue
-from raftkit_core.replicated.leader import working_copy
+from raftkit_core.replicated.leader import working_state
 from raftkit_core.replicated.tracking import timers
 from raftkit_core.requests import sessions
 from raftkit_core.runtime import disk_speed, events, lock_waiters, peers, state_machine_worker, stats
@@ -32,7 +32,7 @@ BOUNDS = [
     (timers, "_SHARDS", 2),
     (watch.ChangeRing.__init__, "__kwdefaults__", watch.ChangeRing.__init__.__kwdefaults__ | {"max_entries": 4}),
     (work_queue, "MAX_WITHDRAWN", 2),
-    (working_copy, "KEPT_ITEMS", 2),
+    (working_state, "KEPT_ITEMS", 2),
 ]
 
 

@@ -10,7 +10,7 @@ from tills import running
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import CommandRejected
-from raftkit_core.replicated.leader.working_copy import _WorkingState
+from raftkit_core.replicated.leader.working_state import WorkingState
 from raftkit_core.replicated.running import frozen
 from raftkit_core.services.classes.leader_runs.slow_methods import QUICK_RUNS
 
@@ -122,13 +122,13 @@ async def test_a_scan_in_a_command_is_interrupted_and_its_views_work_as_usual():
 
 
 async def test_the_sorting_after_an_interruption_does_not_count_against_the_limit(monkeypatch):
-    def slowly(state, restore_order=_WorkingState.restore_order):
+    def slowly(state, restore_order=WorkingState.restore_order):
         assert state.get("amounts").lost_order() is not None
         wait_for_the_gate()
         restore_order(state)
         assert state.get("amounts").lost_order() is None
 
-    monkeypatch.setattr(_WorkingState, "restore_order", slowly)
+    monkeypatch.setattr(WorkingState, "restore_order", slowly)
     async with depot(purge, QUICK_RUNS) as app:
         call = asyncio.ensure_future(app.run())
         await asyncio.sleep(5)

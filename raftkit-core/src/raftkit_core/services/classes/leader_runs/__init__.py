@@ -12,7 +12,7 @@ It may import ``replicated``, and sees the loop through ``runtime/views.py``. Th
 A command that runs on the leader:
 
 1. ``runtime/held_writes.py:HeldWrites`` holds the call until ``copy_keeper.py:CopyKeeper`` has a working copy. That
-   copy (``replicated/leader/working_copy.py``) shares its containers with the committed state, and records what a
+   copy (``replicated/leader/working_state.py``) shares its containers with the committed state, and records what a
    command changes.
 2. ``session_forecast.py:SessionForecast.admits`` predicts whether the call's session will admit it.
 3. ``runner.py:LeaderRuns`` runs it, and appends its *effect* (the changes and the result) in the same loop step in
