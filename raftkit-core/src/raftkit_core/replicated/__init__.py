@@ -4,7 +4,8 @@ This folder has what users declare and call:
 
 - ``base`` is the class ``Replicated`` with its options; ``parts`` lets one class hold another.
 - ``methods`` has ``@command`` and ``@query``, and ``procedures`` has ``@procedure``.
-- ``schema`` reads a class when it is defined, and rejects wrong declarations; ``attributes`` has its descriptors.
+- ``schema`` reads a class when it is defined, ``declarations`` rejects what cannot be replicated, and ``attributes``
+  has its descriptors.
 - ``indexes`` declares indexes on dicts, and reads them.
 - ``context`` is what a method can use on ``self``: the time, new ids, and the scheduling of timers.
 - ``calls`` is the caller's side: awaiting a call, and watching a query. ``wrong_types`` explains a wrong argument.
