@@ -15,7 +15,7 @@ from math import inf
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
-from raftkit_core.admin.health import lost_data_advice, moved_advice
+from raftkit_core.admin.member_advice import lost_data_advice, moved_advice
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import address_of
 from raftkit_core.requests.host import ServiceHost

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-from raftkit_core.admin.health import lost_data_advice, moved_advice
+from raftkit_core.admin.member_advice import lost_data_advice, moved_advice
 from raftkit_core.errors import ChangeMembershipError, InProgress, QuorumWouldBeLost, WaitTimeout
 from raftkit_core.runtime.metrics import Wait
 from raftkit_core.runtime.views import PeersView, QueueView
