@@ -1,1 +1,2 @@
-"""Administration: the interface of cluster clients, health checks, access tokens and lock listings."""
+"""Administration: the interface of cluster clients, status, health checks, access tokens, certificates, and the
+caller's side of a restore."""

@@ -4,7 +4,7 @@
 adapter URLs. ``plugin`` describes one plugin, and ``manager`` loads a set of plugins and creates adapters from them.
 ``trace`` records what plugins do while they load. ``builtin`` is the plugin of raftkit-core itself. ``importing``
 creates the adapters that an application defines without a plugin. ``install_hints`` tells the user how to install a
-missing package.
+missing package. ``transport`` is the base class for a network whose library carries whole messages.
 
 Names are imported on first use (PEP 562), so that importing ``hookimpl`` loads only pluggy.
 """

@@ -8,7 +8,8 @@ This folder has what users declare and call:
   has its descriptors.
 - ``indexes`` declares indexes on dicts, and reads them.
 - ``context`` is what a method can use on ``self``: the time, new ids, and the scheduling of timers.
-- ``calls`` is the caller's side: awaiting a call, and watching a query. ``wrong_types`` explains a wrong argument.
+- ``calls`` is the caller's side: awaiting a call, and watching a query. ``wrong_types`` explains a wrong argument, and
+  ``awaited`` is the async form of a blocking connection.
 - ``failed_timers`` lets operators list, retry and drop timers, and ``description`` describes the methods as JSON.
 - ``machine`` makes the state machine for a class. ``rows`` turns its stored data into exports and changes.
 
@@ -16,6 +17,6 @@ Each subfolder is a layer: ``encoding`` stores single values, ``tracking`` recor
 derives indexes, ``editing`` compares versions of a class, ``running`` applies commands, and ``leader`` adds
 ``run_on="leader"``. Among these and the files above, imports point to the right::
 
-    description, rows → machine → leader → running → base, calls … → editing → schema, attributes, indexes
+    description, rows → machine → leader → running → base, calls … → editing → schema, attributes …
         → indexing → tracking → encoding
 """

@@ -1,5 +1,6 @@
-"""Test helpers: the conformance kit for adapters, an event loop with virtual time, a file layer that loses unsynced
-data, and a service that records what a transport delivers.
+"""Test helpers: pytest fixtures, clusters in one process, an event loop with virtual time, checks of a class and its
+upgrades, and a file layer that loses unsynced data. ``conformance/`` has the kits for adapters, ``simulation/`` the
+simulated cluster, and ``linearizability/`` the checker of histories.
 
 Names are resolved on first use (PEP 562): pytest imports this package in every run, to load its plugin, so the import
 must be cheap.

@@ -9,8 +9,10 @@ A request passes through these modules in order:
 - ``envelope`` encodes the result or the error, ``redact`` hides details from callers that are not admins, and
   ``deferred`` and ``sending`` encode and send large responses in steps.
 
-Besides, ``metrics`` collects ``/metrics``, ``openapi`` builds ``/openapi.json``, and ``starting`` serves probes while a
-node starts. Nothing here decides anything about consensus: every handler calls a method of ``Raft``.
+``streams``, ``shared_watches`` and ``channels`` send watches. ``request_log`` counts requests, and ``reached_limits``
+reports the limits that they use up. ``metrics`` collects ``/metrics``, with ``group_metrics`` and ``plugin_metrics``.
+``openapi`` builds ``/openapi.json``, with ``generators``, and ``starting`` serves probes while a node starts. Nothing
+here decides anything about consensus: every handler calls a method of ``Raft``.
 """
 
 from __future__ import annotations

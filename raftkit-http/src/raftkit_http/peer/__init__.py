@@ -1,1 +1,2 @@
-"""The transport between nodes: connections in both directions, and snapshot transfers."""
+"""The transport between nodes: connections in both directions, and snapshot transfers. Of the core it imports only
+public names."""

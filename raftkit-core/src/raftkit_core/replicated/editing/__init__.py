@@ -8,7 +8,7 @@
 - ``derived_fields`` finds the stored fields for which edited validators derive other values.
 - ``sources`` finds the source files of a class, to tell whether its code has changed.
 
-It may import ``schema``, ``attributes``, ``tracking`` and ``encoding``.
+Of ``replicated``, it may import ``schema`` and the files of its layer, ``indexing``, ``tracking`` and ``encoding``.
 
 From level 5 on, ``replicated/encoding/stored_form.py`` writes every field, and ``replicated/encoding/readers.py``
 builds records without letting a validator change or refuse them. A snapshot carries the hash of its state and the

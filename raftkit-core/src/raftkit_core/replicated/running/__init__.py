@@ -8,7 +8,7 @@
 - ``codec`` encodes and decodes calls, and refuses unknown arguments.
 - ``snapshots`` writes and loads a snapshot, and checks its hash.
 
-It may import all of ``replicated`` except ``leader``, ``machine`` and ``description``.
+It may import all of ``replicated`` except ``leader``, ``machine``, ``description`` and ``rows``.
 
 A method never holds a committed value that it could change: dicts and sets record the keys that it touches, and it gets
 copies of other mutable values. With ``run_on="leader"``, a call belongs to its thread, and all other code gets copies.

@@ -2,7 +2,8 @@
 
 ``history`` records and stores operations, including those with unknown outcomes. ``witness``, ``zones`` and ``search``
 are three independent checkers that share only the preprocessing in ``settling``. ``durability`` compares a history with
-the final log. ``judging`` runs all of them.
+the final log. ``log_order`` tries that log's order as the linearization, and ``counters`` checks keys with increments.
+``judging`` runs all of them, and ``findings`` has their results. ``workload`` has clients that make a history.
 """
 
 from raftkit_core.testing.linearizability.durability import check_durability, check_sessions
