@@ -38,6 +38,3 @@ class SystemClock:
 
     def wall(self) -> float:
         return time.time()
-
-
-__all__ = ["SystemClock"]

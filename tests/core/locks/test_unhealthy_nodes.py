@@ -10,7 +10,8 @@ from raftkit_core.errors import Compacted, Unreachable
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.kv import Put
-from raftkit_http import Client, HttpClusterClient
+from raftkit_http import Client
+from raftkit_http.client.base import HttpClusterClient
 
 pytestmark = pytest.mark.slow
 

@@ -31,12 +31,10 @@ from raftkit_http.client.exchange import authenticated
 
 @pytest.mark.real_io
 async def test_the_package_exports_its_public_client_names() -> None:
-    assert raftkit_http.HttpClusterClient is HttpClusterClient
     assert issubclass(raftkit_http.Client, HttpClusterClient)
     assert issubclass(HttpClusterClient, ClusterClient)
     assert {name for name in raftkit_http.__all__ if getattr(raftkit_http, name).__name__ == name} == {
         "Client",
-        "HttpClusterClient",
         "HttpSession",
         "SyncClient",
         "SyncSession",

@@ -11,8 +11,9 @@ from cancelling import ScopeCanceller
 from library_nodes import cluster
 
 from raftkit_core.errors import ConfigError, OutcomeUnknown
-from raftkit_http import Client, HttpClusterClient
+from raftkit_http import Client
 from raftkit_http.api.middleware import ApiLimits
+from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.client.exchange import Connections, Outgoing, exchange
 from raftkit_http.routes.frames import FrameServer
 

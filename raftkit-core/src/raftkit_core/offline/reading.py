@@ -87,4 +87,4 @@ class SavedData(DataCalls):
         return batches
 
 
-__all__ = ["SavedData", "read_backup"]
+__all__ = ["read_backup"]

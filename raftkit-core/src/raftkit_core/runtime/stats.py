@@ -97,4 +97,4 @@ class NodeStats:
                 durations.count_new()
 
 
-__all__ = ["BOUNDS", "Durations", "NodeStats"]
+__all__ = ["Durations", "NodeStats"]

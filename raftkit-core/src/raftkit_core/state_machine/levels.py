@@ -621,6 +621,3 @@ def _shape(kind: Any, names: tuple[str, ...]) -> Any:
         array_like=config.array_like,
         frozen=True,
     )
-
-
-__all__ = ["Description", "Difference", "Levels"]

@@ -198,6 +198,3 @@ _SIZES: Final = (
 )
 """Total size of a MessagePack value, indexed by its first byte; 0 if the first byte does not determine the size."""
 assert len(_SIZES) == 256
-
-
-__all__ = ["check_counts", "check_values", "count_values"]

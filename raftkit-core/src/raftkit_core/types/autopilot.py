@@ -215,8 +215,6 @@ class AutopilotStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 __all__ = [
-    "LEAVE_SECONDS",
-    "MANAGED_TAG",
     "AnnounceResponse",
     "Announcement",
     "Applicant",

@@ -74,4 +74,4 @@ def given_name(name: str) -> str:
     return name.partition("/")[2] if name.startswith((LOCK, SEMAPHORE, ELECTION, REGISTRY)) else name
 
 
-__all__ = ["MAX_VALUE_BYTES", "Capacity", "Enter", "Entered", "Granted", "Holder", "Line", "LockName", "given_name"]
+__all__ = ["Capacity", "Enter", "Granted", "Holder", "Line", "LockName"]

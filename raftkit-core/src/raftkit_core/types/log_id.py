@@ -67,4 +67,4 @@ def next_index(log_id: LogId | None) -> int:
     return 0 if log_id is None else log_id.index + 1
 
 
-__all__ = ["LOG_ID_PATTERN", "LogId", "index_of", "next_index", "parse_log_id"]
+__all__ = ["LogId", "index_of", "next_index"]

@@ -97,6 +97,3 @@ def _quantity(text: object, units: dict[str, int], default_unit: str, expected: 
         raise ValueError(f"expected {expected}, got {text!r}")
     whole, _, fraction = match[1].partition(".")
     return int(whole + fraction) * unit, 10 ** len(fraction)
-
-
-__all__ = ["parse_size_bytes"]

@@ -14,25 +14,3 @@ reports the limits that they use up. ``metrics`` collects ``/metrics``, with ``g
 ``openapi`` builds ``/openapi.json``, with ``generators``, and ``starting`` serves probes while a node starts. Nothing
 here decides anything about consensus: every handler calls a method of ``Raft``.
 """
-
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from raftkit_core.util.lazy import lazy_names
-
-if TYPE_CHECKING:
-    from raftkit_http.api.middleware import ClientApi
-    from raftkit_http.routes.table import attach
-
-__all__ = ["ClientApi", "attach"]
-
-
-if not TYPE_CHECKING:  # or type checkers would accept every name
-    __getattr__, __dir__ = lazy_names(
-        __name__,
-        {
-            ".middleware": "ClientApi",
-            "raftkit_http.routes.table": "attach",
-        },
-    )

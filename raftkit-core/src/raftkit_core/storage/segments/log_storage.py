@@ -159,6 +159,3 @@ class _StoreThread:
             future.finish(None, error)
         else:
             future.finish(result, None)
-
-
-__all__ = ["SegmentLogStorage"]

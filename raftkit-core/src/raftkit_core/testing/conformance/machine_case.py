@@ -340,4 +340,4 @@ class _PluginOpener:
         return load_plugins().state_machine(self._url, self.context)
 
 
-__all__ = ["MadeBatch", "StateMachineCase"]
+__all__ = ["StateMachineCase"]
