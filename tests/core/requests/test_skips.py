@@ -22,12 +22,12 @@ from raftkit_core.offline.skip import entry_to_skip, plan_skip, prepare_store, r
 from raftkit_core.offline.store import open_store
 from raftkit_core.testing.cluster import MemoryCluster, outcome
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage, SimSnapshotStorage
-from raftkit_core.testing.simulation.sim_machine import DurableKv
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.metrics import ServerState
 from raftkit_core.types.soundness import flaws
+from selftest.nodes.durable_machines import DurableKv
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -9,10 +9,10 @@ from raftkit_core import Config
 from raftkit_core.errors import StorageError
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.simulation.sim_disk import SimDisk
-from raftkit_core.testing.simulation.sim_machine import DeferringKv, DurableKv
 from raftkit_core.types.kv import CompareAndSet
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.session import SessionSerial
+from selftest.nodes.durable_machines import DeferringKv, DurableKv
 
 pytestmark = pytest.mark.virtual_time
 

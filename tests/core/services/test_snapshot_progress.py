@@ -9,7 +9,7 @@ from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.simulation.sim_disk import SimDisk
-from raftkit_core.testing.simulation.sim_machine import DurableKv
+from selftest.nodes.durable_machines import DurableKv
 
 pytestmark = pytest.mark.virtual_time
 

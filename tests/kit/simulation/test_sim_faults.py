@@ -14,8 +14,8 @@ from raftkit_core.storage.interface import LogBatch
 from raftkit_core.testing import InvariantBroken, Simulation
 from raftkit_core.testing.conformance.log_case import context, entries, identity, vote
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage
-from raftkit_core.testing.simulation.sim_machine import DurableKv
 from raftkit_core.types.kv import Get
+from selftest.nodes.durable_machines import DurableKv
 
 pytestmark = pytest.mark.virtual_time
 

@@ -16,8 +16,8 @@ from raftkit_core.testing.conformance.kit import PowerSwitch
 from raftkit_core.testing.conformance.log_storage import Opener
 from raftkit_core.testing.conformance.snapshot_storage import SnapshotOpener
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage, SimSnapshotStorage
-from raftkit_core.testing.simulation.sim_machine import DurableKv
 from raftkit_core.types.kv import CompareAndSet, Put
+from selftest.nodes.durable_machines import DurableKv
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """The safety checks for simulated Raft engines that need to see messages or an engine's state.
 
-:class:`~.invariants.Invariants` checks the disks. :class:`HarnessInvariants` also remembers what each node sent
+:class:`~.disk_invariants.Invariants` checks the disks. :class:`HarnessInvariants` also remembers what each node sent
 (acknowledged leases and entries, answered reads) and checks that the engine keeps to it.
 """
 
@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Protocol
 
 from raftkit_core.engine.engine import Engine
-from raftkit_core.testing.simulation.invariants import InvariantBroken, Invariants, Watched
+from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, log_id_lt
@@ -20,6 +20,7 @@ from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.messages import VoteRequest
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId, Vote, vote_ge
+from selftest.engines.disk_invariants import Invariants, Watched
 from selftest.engines.node import Asked, AskedRead
 
 

@@ -11,12 +11,12 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.raft_state import RaftState
-from raftkit_core.testing.simulation.invariants import Disk
 from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership
 from raftkit_core.types.ids import NodeId, RequestId
 from raftkit_core.types.log_id import LogId, index_of, max_log_id
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.vote import Vote
+from selftest.engines.disk_invariants import Disk
 
 
 class Asked(NamedTuple):

@@ -23,13 +23,14 @@ from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario, pl
 from raftkit_core.testing.simulation.script import LEADER, RuntimeAction, Weather
 from raftkit_core.testing.simulation.sim_checks import rule_of
 from raftkit_core.testing.simulation.sim_locks import LOCK_WAIT_SECONDS
-from raftkit_core.testing.simulation.sim_machine import RELEASES, CheckpointKv, DeferringKv, DurableKv, MakeOn
+from raftkit_core.testing.simulation.sim_machine import MakeOn
 from raftkit_core.testing.simulation.simulation import Simulation
 from raftkit_core.testing.virtual_time import VirtualDeadlock, VirtualTimeLoop
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import Delete
 from selftest.nodes.autopilot import SimAutopilot
 from selftest.nodes.damage import SimDamage, Supervisor
+from selftest.nodes.durable_machines import RELEASES, CheckpointKv, DeferringKv, DurableKv
 from selftest.nodes.keys import KEY_OPERATIONS, SimKeys
 from selftest.nodes.lasting import LastingFault
 from selftest.nodes.restores import SimRestores

@@ -26,7 +26,6 @@ from raftkit_core.system.machine import SYSTEM_MACHINE
 from raftkit_core.testing.simulation.script import ANY_NODE, RuntimeAction
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.testing.simulation.sim_disk import SimDisk
-from raftkit_core.testing.simulation.sim_machine import DurableKv
 from raftkit_core.testing.simulation.sim_operator import SimOperator
 from raftkit_core.types.entry import NORMAL, Entry, decode_envelope
 from raftkit_core.types.ids import NodeId
@@ -34,6 +33,7 @@ from raftkit_core.types.kv import Put, Transaction
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
 from selftest.nodes.autopilot import AutopilotJudge, SimAutopilot, is_intact
+from selftest.nodes.durable_machines import DurableKv
 
 NOTICE_SECONDS = 6.0
 """Seconds within which the leader must know that a member hangs or is full."""

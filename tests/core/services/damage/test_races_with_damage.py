@@ -9,9 +9,9 @@ from raftkit_core.errors import PeerBusy, StorageError
 from raftkit_core.services.damage import file_watch
 from raftkit_core.storage.data_folder import RestartToRejoin
 from raftkit_core.testing import Simulation
-from raftkit_core.testing.simulation.sim_machine import DurableKv
 from raftkit_core.types.kv import Put
 from raftkit_core.types.soundness import LOG
+from selftest.nodes.durable_machines import DurableKv
 from selftest.nodes.sim_files import (
     LOG_FOLDER,
     MANIFEST,
