@@ -25,7 +25,23 @@ _wrapped = ExitStack()
 
 class RaftkitInstrumentor:
     """``RaftkitInstrumentor().instrument()`` turns tracing on for the whole process. ``opentelemetry-instrument`` does
-    that by itself."""
+    that by itself.
+
+    A span has these attributes:
+
+    - ``db.system.name``: ``raftkit``.
+    - ``db.operation.name``: the call, such as ``kv_get``, or the method of your class.
+    - ``db.operation.batch.size``: the number of items in ``write_many``, ``kv_get_many`` or ``kv_transaction``, if
+      there are several.
+    - ``db.namespace``: the group, unless it is the default one.
+    - ``server.address``, ``server.port``: the node that last answered the client; not for locks and other waits.
+    - ``error.type``, ``db.response.status_code``: the code of a ``RaftError``. Another exception has only
+      ``error.type``, its class.
+    - ``raftkit.outcome``: after a ``RaftError`` or a cancellation, ``not_applied``, ``unknown`` or ``applied``.
+
+    Keep-alives, watches and the requests that a node serves have no span. The timeout of ``take()`` or ``until()`` is
+    not an error.
+    """
 
     def instrument(self, *, tracer_provider: TracerProvider | None = None, **ignored: object) -> None:
         """Trace with ``tracer_provider``, by default the global one. Raises: ConfigError without OpenTelemetry."""

@@ -230,6 +230,5 @@ def test_an_index_is_on_an_attribute_and_is_none_itself():
 
 
 def test_the_reference_lists_what_a_lambda_may_use():
-    page = (Path(__file__).parents[3] / "docs/reference/limits.md").read_text()
-    rows = re.findall(r"^\| (?:functions|of [\w ]+) \|.*", page, re.MULTILINE)
+    rows = re.findall(r"- (?:Functions|Members of [\w ]+): [^.]*", index.__doc__)
     assert re.findall(r"`(\w+)`", "".join(rows)) == [*(each.__name__ for each in FUNCTIONS), *MEMBERS]

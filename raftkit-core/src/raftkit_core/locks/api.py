@@ -217,7 +217,8 @@ class LockClient:
 
     def semaphore(self, name: str, limit: int, *, wait: float | None = None) -> Lock:
         """As :meth:`lock` for at most ``limit`` holders. If clients give different limits, the smallest limit among the
-        holders applies. ``held.slot`` is a number below ``limit`` that no other holder has."""
+        holders applies. ``held.slot`` is a number below ``limit`` that no other holder has. A lock of the same name is
+        another lock, and excludes none of these holders."""
         if type(limit) is not int or not 1 <= limit <= MAX_CAPACITY:
             raise BadRequest(f"a semaphore has a limit of 1 to {MAX_CAPACITY}, not {limit!r}")
         return Lock(self._place_keeper(), _enter(SEMAPHORE, name, capacity=limit), wait)

@@ -57,6 +57,13 @@ def query(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P],
 
     It sees the context variables and ``decimal`` settings of a caller in its own process, and its changes to them end
     with the call. A dict's ``keys()``, ``values()`` and ``items()`` may not be of the built-in types.
+
+    In a thread, it makes a shallow copy of each dict, set and deque that it reaches. If it names an encoder of msgspec,
+    orjson, ujson or pydantic, it copies the attributes that it reads whole. Other code that bypasses a dict's methods,
+    such as ``dict.values(self.accounts)``, may see later changes of inner collections.
+
+    It reads frozen records without copying them, except for records with a ``__post_init__``, attrs objects before
+    attrs 25.4, and models that have private attributes, cached properties, extra fields or values of undeclared types.
     """
     marked: Callable[Concatenate[S, P], Query[R]] = _marked(method, is_query=True)
     return marked
