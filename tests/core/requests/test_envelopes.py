@@ -9,7 +9,7 @@ import pytest
 from raftkit_core.config import Config
 from raftkit_core.errors import BadCommand
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.requests.writes import SHORT_BYTES, Envelopes
+from raftkit_core.requests.envelopes import SHORT_BYTES, Envelopes
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, decode_envelope, encode_envelope

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkit_core.requests.writes import Envelopes
+from raftkit_core.requests.envelopes import Envelopes
 from raftkit_core.runtime.batches import BatchMaker
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.services.level_raising import LevelRaising

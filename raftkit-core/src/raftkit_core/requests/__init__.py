@@ -5,8 +5,8 @@ above its own:
 
 1. ``host``, ``jobs``, ``leadership``: what the features in ``services/`` and the services of plugins build on
 2. ``retried_writes``
-3. ``writes``, ``reads``, ``sessions``, ``forwarding``, ``query_watch``, ``watch_resume``, ``cluster_time``,
-   ``operation_fields``
+3. ``writes``, ``envelopes``, ``reads``, ``sessions``, ``forwarding``, ``query_watch``, ``watch_resume``,
+   ``cluster_time``, ``operation_fields``
 4. ``batch_outcomes``, ``forward_window``, ``keep_alives``, ``query_queue``
 5. ``forward_batches``, ``queries``
 6. ``peer_rpc``, ``skips``, ``store_identity``, ``moved_cluster``, ``controls``, ``seeds``
