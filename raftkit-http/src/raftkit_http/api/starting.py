@@ -75,7 +75,7 @@ class StartingServer:
 
 def _response(request: web.Request, node_id: NodeId) -> web.Response:
     from raftkit_http.api.envelope import failure, success
-    from raftkit_http.protocol.schema import HealthAnswer
+    from raftkit_http.protocol.cluster_schema import HealthAnswer
 
     if request.method in ("GET", "HEAD") and request.path == "/livez":
         response = success(request, "health", HealthAnswer(node=node_id, alive=True))

@@ -19,8 +19,9 @@ from raftkit_core.util.groups import advice_for
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.redact import events_for, report_for
+from raftkit_http.protocol.cluster_schema import ClusterAnswer, ClusterNode, EventsAnswer, Quorum
 from raftkit_http.protocol.printable import quoted
-from raftkit_http.protocol.schema import MAX_SAFE_INT, ClusterAnswer, ClusterNode, EventsAnswer, Quorum
+from raftkit_http.protocol.schema import MAX_SAFE_INT
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 
