@@ -10,6 +10,7 @@ from raftkit_core.engine.handlers import membership
 from raftkit_core.services.autopilot.announcer import Announcer
 from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.autopilot.planner import Situation, Step
+from raftkit_core.services.members.bootstrap import Bootstrap
 from raftkit_core.system.autopilot import AutopilotState
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Membership, Node, ReplaceLearner
@@ -27,10 +28,14 @@ def _(patch: Patch) -> None:
     async def join(self: Announcer) -> None:
         await original(self)
         if self._identity.current.cluster_id is None and "knows a leader" in self._reason:
-            announce: Any = self._receive
-            autopilot = announce.__self__.on_announcement.__self__
-            await autopilot._members.initialize([self._engine.config.id])
+            await bootstraps[self._identity].initialize([self._engine.config.id])
 
+    def remember(self: Bootstrap, *arguments: Any) -> None:
+        construct(self, *arguments)
+        bootstraps[self._identity] = self
+
+    bootstraps: dict[object, Bootstrap] = {}
+    construct = patch.set(Bootstrap, "__init__", remember)
     original = patch.set(Announcer, "_join", join)
 
 

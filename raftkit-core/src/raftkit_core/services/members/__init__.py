@@ -1,1 +1,2 @@
-"""Changes of the membership (:mod:`.changes`), and what a node records or checks about members."""
+"""A cluster's first membership (:mod:`.bootstrap`), its changes (:mod:`.changes`), and what a node records or checks
+about members."""

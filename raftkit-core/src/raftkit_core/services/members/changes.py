@@ -13,7 +13,6 @@ contacting new members and waiting for them to catch up.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -29,14 +28,12 @@ from raftkit_core.errors import (
     ForwardToLeader,
     IdentityError,
     InProgress,
-    NotAllowed,
     Outcome,
     OutcomeUnknown,
     QuorumNotEnough,
     RaftError,
     RPCError,
     RPCTimeout,
-    StorageError,
     TransferFailed,
     Unreachable,
     WaitTimeout,
@@ -52,8 +49,7 @@ from raftkit_core.runtime.metrics import Wait
 from raftkit_core.services.damage.quorum_check import QuorumCheck
 from raftkit_core.services.members.checks import HELLO_TIMEOUT, CoreView, MemberChecks
 from raftkit_core.services.members.links import Links
-from raftkit_core.system.levels import first_payloads
-from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, RequestId, is_node_id
+from raftkit_core.types.ids import NodeId, is_node_id
 from raftkit_core.types.log_id import LogId, log_id_lt
 from raftkit_core.types.membership import (
     AddNodes,
@@ -81,16 +77,12 @@ from raftkit_core.types.operations import (
     TransferLeader,
 )
 from raftkit_core.types.response import ClientWriteResponse
-from raftkit_core.util.hosts import is_on_this_machine
-from raftkit_core.util.passwords import masked
 from raftkit_core.util.tasks import as_future, clean_up
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
 
 log = logging.getLogger("raftkit.runtime")
 
 MEMBERSHIP_TIMEOUT = 60.0
-LISTEN_SECONDS_MAX = 2.0
-"""A lone ``initialize`` waits until the node has run for an election timeout, but for no longer than this."""
 SURVEY_TIMEOUT = 4.0
 """A damaged voter answers only after the leader has refused its own request to rejoin."""
 
@@ -117,8 +109,6 @@ class MembershipChanges:
         self._quorum = quorum
         self._checks = MemberChecks(core, wait)
         self._is_beginning = False
-        self._called_by = core.clock.monotonic() + min(core.engine.config.election_timeout_max, LISTEN_SECONDS_MAX)
-        """By then, a running cluster that lists this node has called it."""
         self._core = core
         self._links = links
         self._identity = identity
@@ -147,94 +137,7 @@ class MembershipChanges:
     def _id(self) -> NodeId:
         return self._core.engine.config.id
 
-    async def initialize(self, members: Mapping[NodeId, Node] | Iterable[NodeId]) -> None:
-        """See ``Raft.initialize``."""
-        self._core.check_running()
-        nodes = dict(members) if isinstance(members, Mapping) else {self._id: self._network.advertised()}
-        if not isinstance(members, Mapping) and set(members) != {self._id}:
-            raise ConfigError("initialize needs the address of every other member", hint="pass {id: Node(address)}")
-        await self._core.external(lambda engine, now: self._check_pristine(engine))
-        if nodes.keys() == {self._id}:
-            await self._listen(checked_node(nodes[self._id]))
-        self._service.check_may_begin()
-        bound, responses = await self._bind_members(nodes)
-        try:
-            membership = Membership.of([tuple(bound)], bound)
-        except ValueError as error:
-            raise ConfigError(str(error)) from error
-        levels = self._service.levels.to_begin_at([response.levels for response in responses.values()])
-        cluster_id = new_cluster_id(self._core.config.cluster, membership, levels)
-        for node_id, response in responses.items():
-            if response.cluster_id not in (None, cluster_id):
-                raise NotAllowed(
-                    f"{node_id} belongs to cluster {response.cluster_id} already", hint="look at it: raftkit status"
-                )
-        if self._id in bound:
-            try:
-                adopting = self._identity.adopt_cluster(cluster_id)
-                await within(adopting, MEMBERSHIP_TIMEOUT, "saving the identity")
-            except TimeoutError:
-                raise OutcomeUnknown(
-                    f"the storage did not save the identity of {self._id} within {MEMBERSHIP_TIMEOUT:g} s",
-                    hint="look at the disk, restart the node, and initialize again",
-                ) from None
-            except IdentityError as error:
-                raise NotAllowed(error.message, hint=error.hint) from error
-            except StorageError as error:
-                self._core.fail(error)
-                raise
-        try:
-            await self._core.ask(MEMBERSHIP_TIMEOUT, self._core.event(self._begin_cluster), membership, levels)
-        except NotAllowed:
-            # Ignore the error if another member was quicker with the same list: it has created the same cluster.
-            if self._identity.current.cluster_id != cluster_id:
-                raise
-        with _after_first_step():
-            waiting = self._wait(MEMBERSHIP_TIMEOUT)
-            await waiting.metrics(lambda m: m.flushed is not None, "the first entry to be durable")
-
-    async def _listen(self, own: Node) -> None:
-        """A lone node asks nobody, so only a call of its former cluster can show that it has lost its data. Tests and
-        programs with many groups do not wait for that."""
-        left = self._called_by - self._core.clock.monotonic()
-        if left > 0 and self._service.group == DEFAULT_GROUP and not is_on_this_machine(own.peer):
-            await asyncio.sleep(left)
-            self._core.check_running()
-
-    def _begin_cluster(
-        self, engine: Engine, membership: Membership, levels: dict[str, int], request_id: RequestId, now: float
-    ) -> None:
-        payloads = [] if levels else first_payloads(self._core.worker.machine)
-        begun = engine.handle_initialize(membership, now, payloads, levels)
-        self._core.waiting.respond(request_id, begun)
-
-    def _check_pristine(self, engine: Engine) -> None:
-        if not engine.state.is_pristine:
-            raise NotAllowed(
-                f"{self._id} is initialized already: last log {engine.state.log.last}, vote {engine.state.vote}",
-                hint="look at it: raftkit status",
-            )
-
-    async def _bind_members(
-        self, nodes: Mapping[NodeId, Node]
-    ) -> tuple[dict[NodeId, Node], dict[NodeId, HelloResponse]]:
-        """Ask every other member for the id of its storage. Returns ``nodes`` with those ids filled in, and the
-        members' responses."""
-        nodes = {node_id: self._network.canonical(checked_node(nodes[node_id])) for node_id in sorted(nodes)}
-        others = [node_id for node_id in nodes if node_id != self._id]
-        for node_id in others:
-            self._network.validate_address(nodes[node_id].peer)
-        _check_reach(node.peer for node in nodes.values())
-        hellos = await asyncio.gather(*(self._ask_hello(node_id, nodes[node_id]) for node_id in others))
-        responses = dict(zip(others, hellos, strict=True))
-        store_ids = {node_id: response.store_id for node_id, response in responses.items()}
-        store_ids[self._id] = self._identity.current.store_id
-        bound = {
-            node_id: Node(node.peer, node.client, store_ids[node_id], node.tags) for node_id, node in nodes.items()
-        }
-        return bound, responses
-
-    async def _ask_hello(self, node_id: NodeId, node: Node, timeout: float = MEMBERSHIP_TIMEOUT) -> HelloResponse:
+    async def ask_hello(self, node_id: NodeId, node: Node, timeout: float = MEMBERSHIP_TIMEOUT) -> HelloResponse:
         """Ask the node at ``node`` for its identity, over a new connection. Uses at most 2/3 of ``timeout``, so that
         time is left for the change itself. Raises: Unreachable, IdentityError."""
         client = self._network.connect(node_id, node, self._service)
@@ -278,7 +181,7 @@ class MembershipChanges:
         change: ChangeMembers = AddNodes({node_id: node})
         store_ids: dict[NodeId, str] = {}
         if bind and (known is None or known.store_id is None):
-            store_ids[node_id] = (await self._ask_hello(node_id, node, timeout)).store_id
+            store_ids[node_id] = (await self.ask_hello(node_id, node, timeout)).store_id
             if known is not None:
                 # The node is a member already: replace its record, since its address may have changed.
                 change = SetNodes({node_id: node})
@@ -288,7 +191,7 @@ class MembershipChanges:
             change, retain=True, force=False, timeout=timeout, store_ids=store_ids, after=if_membership
         )
         if blocking and node_id != self._id:
-            with _after_first_step(if_membership, "applied"):
+            with after_first_step(if_membership, "applied"):
                 await self._wait_caught_up(node_id, timeout)
         return done
 
@@ -346,7 +249,7 @@ class MembershipChanges:
                 self._network.validate_address(node.peer)
             change = replace(change, nodes=nodes)
         done = await self._change(change, retain=retain, force=force, timeout=timeout, after=if_membership)
-        with _after_first_step(if_membership):
+        with after_first_step(if_membership):
             return await self._leave_joint(done, change, retain=retain, force=force, timeout=timeout)
 
     async def _leave_joint(
@@ -522,7 +425,7 @@ class MembershipChanges:
             if node.store_id is None:
                 own = node_id == self._id
                 found[node_id] = (
-                    self._identity.current.store_id if own else (await self._ask_hello(node_id, node, timeout)).store_id
+                    self._identity.current.store_id if own else (await self.ask_hello(node_id, node, timeout)).store_id
                 )
         return found
 
@@ -553,7 +456,7 @@ class MembershipChanges:
                     added = await self.add_learner(
                         node_id, node, blocking=False, if_membership=if_membership, timeout=timeout
                     )
-                    later_steps.enter_context(_after_first_step(if_membership))
+                    later_steps.enter_context(after_first_step(if_membership))
                     if node_id != self._id:
                         await self._wait_caught_up(node_id, timeout)
                     if if_membership is not None and added.membership is not None:
@@ -569,7 +472,7 @@ class MembershipChanges:
             )
         if done.membership is not None and done.membership.is_joint:
             report_step("leave the joint configuration")
-            with _after_first_step(if_membership):
+            with after_first_step(if_membership):
                 done = await self._leave_joint(
                     done, ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout
                 )
@@ -656,7 +559,7 @@ def _check_condition(if_membership: object) -> None:
 
 
 @contextmanager
-def _after_first_step(if_membership: LogId | None = None, outcome: Outcome = "unknown") -> Iterator[None]:
+def after_first_step(if_membership: LogId | None = None, outcome: Outcome = "unknown") -> Iterator[None]:
     """Wrap the later steps of a membership change. The first step has changed the membership, so their errors get
     ``outcome`` in place of ``not_applied``.
 
@@ -676,16 +579,6 @@ def _after_first_step(if_membership: LogId | None = None, outcome: Outcome = "un
         ) from error
 
 
-def _check_reach(addresses: Iterable[str]) -> None:
-    """Raises: ConfigError, because a member on another host would only call itself at a loopback address."""
-    kinds = {is_on_this_machine(each): masked(each) for each in addresses if not each.startswith("memory:")}
-    if len(kinds) > 1:
-        raise ConfigError(
-            f"the members mix loopback and other addresses: from another host, {kinds[True]} does not lead to its node",
-            hint=f"name every member by an address that the others reach, as {kinds[False]} is; or all by loopback",
-        )
-
-
 def _check_addresses(node_id: NodeId, given: Node, known: Node) -> None:
     for named, held in ((given.peer, known.peer), (given.client, known.client_address)):
         if named is not None and named != held:
@@ -693,10 +586,3 @@ def _check_addresses(node_id: NodeId, given: Node, known: Node) -> None:
                 f"the member {node_id} is at {held}, not at {named}; nothing was changed",
                 hint="use its present address; change_membership(SetNodes({id: node})) gives a member another one",
             )
-
-
-def new_cluster_id(cluster: str, membership: Membership, levels: Mapping[str, int] | None = None) -> str:
-    """Compute the cluster id: the first 128 bits of the SHA-256 of the cluster name and the whole content of log entry
-    0. Nodes that would write different first entries thus get different cluster ids."""
-    canonical = msgspec.msgpack.encode([cluster, membership, *([levels] if levels else [])], order="deterministic")
-    return hashlib.sha256(canonical).hexdigest()[:32]
