@@ -12,6 +12,7 @@ from waiting import eventually
 from raftkit_core import open_raft
 from raftkit_core.admin.tokens import new_token
 from raftkit_core.config_file import load_node_file
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.offline.seed import inspect
 from raftkit_core.services.damage import file_watch
 from raftkit_core.types.security import Security
@@ -30,7 +31,7 @@ def short_waits(monkeypatch):
 
 async def lose_folder(cluster, raft):
     delete_folder(cluster.folder(raft.id))
-    await eventually(lambda: raft.vitals().has_lost_log and not raft.is_leader)
+    await eventually(lambda: NodeAccess(raft).vitals().has_lost_log and not raft.is_leader)
 
 
 async def get(url, token=None):
@@ -106,7 +107,7 @@ async def test_every_view_shows_it_and_only_admins_see_paths(raftkit, tmp_path, 
         other = (await cluster.leader()).id
         if fault == "damage":
             (cluster.folder(raft.id) / "kv.db").unlink()
-            await eventually(lambda: raft.vitals().damaged)
+            await eventually(lambda: NodeAccess(raft).vitals().damaged)
             words = "has damage in its state machine"
         else:
             await lose_folder(cluster, raft)

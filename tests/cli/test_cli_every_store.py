@@ -15,6 +15,7 @@ from waiting import eventually
 
 from raftkit_core.admin.health import why_not_stop
 from raftkit_core.errors import RaftError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.damage import file_watch, leaving, repair
 
 NOT_NOTICED = {
@@ -123,7 +124,9 @@ async def verdict(cluster):
             return "stopped"
         if why_not_stop(await cluster.status(), "n2") is None:
             return has_answered and "healthy"
-        return (raft.vitals().damaged or raft.metrics().value.needs_rejoin or raft.is_pristine) and "unhealthy"
+        return (
+            NodeAccess(raft).vitals().damaged or raft.metrics().value.needs_rejoin or raft.is_pristine
+        ) and "unhealthy"
 
     return await eventually(look)
 

@@ -17,6 +17,7 @@ import pytest
 from raftkit_cli.locks.command import LockedCommand
 from raftkit_core import Node, open_raft
 from raftkit_core.errors import WaitTimeout
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.testing.ports import free_urls
 
 pytestmark = pytest.mark.slow
@@ -62,7 +63,7 @@ async def test_the_children_of_the_command_end_before_the_lock_is_free(tmp_path:
         process = await asyncio.create_subprocess_exec(*words, cwd=tmp_path, stdout=asyncio.subprocess.PIPE)
         assert process.stdout is not None
         assert await process.stdout.readline() == b"runs\n"
-        assert (await raft.line("lock/report")).holders
+        assert (await NodeAccess(raft).line("lock/report")).holders
         process.send_signal(number)
         if number != signal.SIGKILL:
             async with raft.lock("report", wait=60):

@@ -11,6 +11,7 @@ from on_ports import command, on_ports, printed
 from waiting import eventually
 
 from raftkit_core.errors import StorageCorrupt
+from raftkit_core.node.server_access import NodeAccess
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +39,7 @@ async def move_away_and_start(raftkit, cluster):
 async def test_a_deleted_database_is_saved_and_rebuilt_even_after_a_kill(raftkit, tmp_path):
     async with sole_node(tmp_path) as cluster:
         (tmp_path / "n1/kv.db").unlink()
-        await eventually(lambda: cluster.rafts["n1"].vitals().damaged)
+        await eventually(lambda: NodeAccess(cluster.rafts["n1"]).vitals().damaged)
         said = await printed(raftkit, "status", at=cluster.address("n1"))
         assert "raftkit snapshot save FILE --stale --node n1" in said
         assert "node rejoin" not in said

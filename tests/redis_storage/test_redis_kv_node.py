@@ -10,6 +10,7 @@ import pytest
 from kv_transactions import check_transactions
 
 from raftkit_core import Config, Node, open_raft
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.locks import Enter, Granted
 from raftkit_core.types.metrics import RaftMetrics
@@ -72,7 +73,7 @@ async def test_what_sessions_remember_is_kept_with_the_data_in_redis(redis_serve
                 session = (await raft.call(OpenSession(60_000))).session
                 granted = await raft.call(AcquireLock(Enter("lock/a"), SessionSerial(session, 4)))
             await raft.wait(20).metrics(_leads, "to lead")
-            assert await raft.granted_places(session, timeout=5) == [Granted(4, granted.token, 0)]
+            assert await NodeAccess(raft).granted_places(session, timeout=5) == [Granted(4, granted.token, 0)]
             for _ in range(2):
                 done = await raft.write(Put("k", b"v"), session=SessionSerial(session, 7, 3))
                 told.append((done.log_id, done.data))

@@ -10,6 +10,7 @@ from in_folders import POLICY, damage_events, in_folders
 from waiting import eventually
 
 from raftkit_core.errors import StorageCorrupt, StoreLostWrites
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.damage import file_watch, leaving
 from raftkit_core.types.keys import KeyRange
 
@@ -42,7 +43,7 @@ async def test_a_lost_key_is_noticed_without_a_call_and_after_a_restart(server, 
     async with on(server, tmp_path) as cluster:
         await cluster.write(5)
         assert in_database(server, "DEL", *map(key, names.split()))
-        await eventually(lambda: cluster.rafts["n1"].vitals().damaged == ("state machine",))
+        await eventually(lambda: NodeAccess(cluster.rafts["n1"]).vitals().damaged == ("state machine",))
         await cluster.stop("n1")
         with pytest.raises(StorageCorrupt, match="another prefix"):
             await cluster.start("n1")

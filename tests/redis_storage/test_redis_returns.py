@@ -15,6 +15,7 @@ from waiting import eventually
 from raftkit_cli.main import cli
 from raftkit_core.admin.health import next_step
 from raftkit_core.errors import RaftError, StorageError, StorageLocked, StoreLostWrites
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.damage import file_watch, leaving, repair
 from raftkit_core.storage.data_folder import DataFolder, RestartToRejoin
 from raftkit_core.storage.interface import LogBatch, LogState
@@ -80,12 +81,12 @@ async def lead(cluster, node_id):
 
 
 def is_out(raft):
-    return raft.vitals().has_lost_log or raft.vitals().damaged
+    return NodeAccess(raft).vitals().has_lost_log or NodeAccess(raft).vitals().damaged
 
 
 async def serves_again(cluster):
     raft = cluster.rafts["n1"]
-    await eventually(lambda: raft.fatal or not flaws(raft.vitals()))
+    await eventually(lambda: raft.fatal or not flaws(NodeAccess(raft).vitals()))
     assert raft.fatal is None
     await lead(cluster, "n1")
     await cluster.write(5)
@@ -283,7 +284,7 @@ async def test_a_node_that_has_lost_a_job_stops_for_a_restart_once_its_data_is_b
         raft = cluster.rafts["n1"]
         volumes.mount("empty")
         await eventually(lambda: is_out(raft))
-        raft.run_beside(read_the_log(), "reader")
+        NodeAccess(raft).run_beside(read_the_log(), "reader")
         await after_some_looks(volumes)
         assert raft.fatal is None
         volumes.mount("own")

@@ -12,6 +12,7 @@ import pytest
 
 from raftkit_core import Config, Node, Raft, SnapshotPolicy, open_raft
 from raftkit_core.errors import PreconditionFailed, ResultForgotten, SessionExpired, Stopped
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.sessions.state import RESULT_RECORD, SESSION_RECORD
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.cluster import outcome
@@ -121,9 +122,9 @@ async def test_a_restarted_node_knows_who_holds_a_lock_and_who_waits_in_which_or
     async with node(tmp_path) as raft:
         assert Inside(raft).places.records() == places_in(state)
         assert await raft.call(ReleaseLock(late, 1)) == LockReleased(True)
-        (granted,) = await raft.granted_places(early, timeout=5)
+        (granted,) = await NodeAccess(raft).granted_places(early, timeout=5)
         assert granted.token > held.token
-        assert await raft.granted_places(late, timeout=0) == []
+        assert await NodeAccess(raft).granted_places(late, timeout=0) == []
 
 
 def places_in(state: bytes) -> dict[bytes, bytes]:

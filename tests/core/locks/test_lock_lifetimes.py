@@ -17,6 +17,7 @@ from raftkit_core.errors import (
     WaitTimeout,
 )
 from raftkit_core.network.interface import PeerIdentity
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Get, Put
@@ -64,7 +65,7 @@ async def test_a_renewal_after_a_failed_transfer_voids_the_times_of_its_late_req
         assert late[0].sessions_left_ms[session.id] < 5100
         await other._service.transfer_leader(late[0], PeerIdentity(leader.id, leader.store_id))
         await asyncio.sleep(14)
-        assert (other.current_leader(), other.session_count) == (other.id, 1)
+        assert (other.current_leader(), NodeAccess(other).session_count) == (other.id, 1)
 
 
 async def test_a_transfer_request_with_many_sessions_fits_its_frame_and_includes_the_longest_idle_session():
@@ -135,7 +136,7 @@ async def test_a_session_that_an_outage_left_behind_is_closed_once_its_work_has_
             await asyncio.sleep(8)
             cluster.hub.heal()
             await asyncio.sleep(6)
-            assert (await raft.list_places()).held == raft.session_count == is_working
+            assert (await raft.list_places()).held == NodeAccess(raft).session_count == is_working
         with pytest.raises(LockLost):
             await lock.release()
 

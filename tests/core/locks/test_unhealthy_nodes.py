@@ -7,6 +7,7 @@ import pytest
 from library_nodes import cluster, proxy
 
 from raftkit_core.errors import Compacted, Unreachable
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.kv import Put
@@ -120,5 +121,5 @@ async def test_a_watch_leaves_a_node_whose_disk_hangs(tmp_path, monkeypatch):
             monkeypatch.setattr(storage, "write", hang)
             await leader.write(Put("after", b""))
             assert (await asyncio.wait_for(anext(changes), 30)).key == "after"
-            assert nodes.rafts[bad].is_storage_stalled
+            assert NodeAccess(nodes.rafts[bad]).is_storage_stalled
             mended.set()

@@ -16,6 +16,7 @@ from raftkit_core.errors import RaftError, Stopped
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.memory import MemoryNetworkFactory
 from raftkit_core.node.raft import Raft
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster, outcome
@@ -249,7 +250,7 @@ async def test_a_job_that_shuts_its_own_node_down_does_not_delay_that() -> None:
     async with memory_cluster(1) as cluster:
         raft, loop = await cluster.leader(), asyncio.get_running_loop()
         began = loop.time()
-        raft.run_beside(raft.shutdown(), "stop")
+        NodeAccess(raft).run_beside(raft.shutdown(), "stop")
         await asyncio.sleep(0)
         await raft.shutdown()
         assert loop.time() - began < 1

@@ -10,6 +10,7 @@ import pytest
 from raftkit_core import Config, open_raft
 from raftkit_core.errors import IdentityError, WaitTimeout
 from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.offline.addresses import set_addresses
 from raftkit_core.offline.machine import standing_of
 from raftkit_core.offline.store import open_store
@@ -53,7 +54,9 @@ async def test_nodes_reconnect_at_the_new_addresses_and_keep_votes_and_stores() 
         leader = await cluster.leader()
         assert (await leader.read(Get("k"))).value == b"v"
         assert leader.metrics().value.membership.membership == before
-        assert sorted(leader.given_addresses) == ["n1", "n2", "n3"], "nobody has written them into the log yet"
+        assert sorted(NodeAccess(leader).given_addresses) == ["n1", "n2", "n3"], (
+            "nobody has written them into the log yet"
+        )
 
 
 async def test_the_leader_writes_the_new_addresses_into_the_log(tmp_path: Path) -> None:
@@ -79,7 +82,7 @@ async def test_the_leader_writes_the_new_addresses_into_the_log(tmp_path: Path) 
         await set_addresses(store, standing, {"n1": Node("http://127.0.0.1:8")})
     for _ in range(2):
         async with opened() as raft:
-            await raft.wait(10).metrics(lambda m: not raft.given_addresses, "the log to know the addresses")
+            await raft.wait(10).metrics(lambda m: not NodeAccess(raft).given_addresses, "the log to know the addresses")
             member = raft.metrics().value.membership.membership.nodes["n1"]
             assert (member.peer, member.store_id) == ("http://127.0.0.1:8", raft.store_id)
             assert (await raft.read(Get("k"))).value == b"v"

@@ -16,6 +16,7 @@ from core.replicated.random_indexes import KEYS, SPECS, Indexed, Lacking, Report
 from core.replicated.working_copies import Leader, machine_of, no_checkpoints, restored
 from raftkit_core import NotUnique, read_backup
 from raftkit_core.errors import CommandRejected, RaftError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.replicated.indexes import Rows
 from raftkit_core.replicated.indexing import content, upkeep
 from raftkit_core.replicated.indexing.drafts import Draft
@@ -150,7 +151,7 @@ def in_a_rehearsal(dice):
 async def correct(raft, dice):
     name = dice.choice(["posts", "counts"])
     path = [name, str(dice.choice(KEYS[name]))]
-    old = await raft.data.get(path, 5)
+    old = await NodeAccess(raft).data.get(path, 5)
     text = None if old.json and dice.random() < 0.3 else msgspec.json.encode(new_record(name, dice)).decode()
     try:
         await raft.call(CorrectState(path, text, old.check))

@@ -8,6 +8,7 @@ import pytest
 from raftkit_core import Config
 from raftkit_core.errors import LeaseNotFound, RaftError, SessionEvicted, SessionExpired
 from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.requests.keep_alives import UnappliedEnds
 from raftkit_core.requests.peer_rpc import PeerService
 from raftkit_core.runtime import log_writer
@@ -140,7 +141,7 @@ async def test_a_late_copy_of_the_transfer_does_not_undo_a_renewal(monkeypatch):
             await follower.call(KeepSession(session))
             await copies[0]()
         await asyncio.sleep(3.5)
-        assert follower.session_count == 1
+        assert NodeAccess(follower).session_count == 1
 
 
 async def test_a_failed_transfer_does_not_hold_up_keep_alives_until_the_backlog_is_applied():

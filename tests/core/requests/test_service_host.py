@@ -19,6 +19,7 @@ from raftkit_core.errors import (
     PluginError,
     UnknownScheme,
 )
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.classes.timers import TimerService
 from raftkit_core.services.leases.service import LeaseService
 from raftkit_core.testing.cluster import memory_cluster
@@ -292,14 +293,14 @@ async def test_jobs_of_a_program_are_forgotten_and_never_outlive_or_block_the_sh
 
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()
-        raft.run_beside(short(), "short")
-        raft.run_beside(stubborn(), "stubborn")
+        NodeAccess(raft).run_beside(short(), "short")
+        NodeAccess(raft).run_beside(stubborn(), "stubborn")
         await asyncio.sleep(1)
         gc.collect()
         assert not tasks
         async with asyncio.timeout(30):
             await raft.shutdown()
-        raft.run_beside(asyncio.sleep(100), "late")
+        NodeAccess(raft).run_beside(asyncio.sleep(100), "late")
         released.set()
         await asyncio.sleep(1)
         assert not [task for task in asyncio.all_tasks() if task.get_name() in ("late", "stubborn")]

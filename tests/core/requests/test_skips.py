@@ -16,6 +16,7 @@ from raftkit_core.config import LogsSinceLast
 from raftkit_core.errors import ConditionFailed, Fatal, IdentityError, NeedsRejoin, PluginError, RaftError
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.memory import MemoryNetworkFactory
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.offline.machine import standing_of
 from raftkit_core.offline.recover import apply_recovery, look, plan_recovery
 from raftkit_core.offline.skip import entry_to_skip, plan_skip, prepare_store, request_skip, withdraw_skip
@@ -195,7 +196,10 @@ async def test_a_skip_waits_for_a_learner_that_is_down_and_is_then_for_good(tmp_
         assert await cluster.waits()
         assert "waits for n4 (does not answer)" in caplog.text
         await asyncio.sleep(3)
-        assert flaws(cluster.raft("n1").vitals())[0].text == "applies nothing until all members have confirmed a skip"
+        assert (
+            flaws(NodeAccess(cluster.raft("n1")).vitals())[0].text
+            == "applies nothing until all members have confirmed a skip"
+        )
         assert cluster.disk("n1").identity.format == 3, "older releases refuse the store"
         await cluster.start("n4")
         assert await cluster.has_big() == dict.fromkeys(cluster.disks, False)

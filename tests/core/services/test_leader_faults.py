@@ -10,6 +10,7 @@ from waiting import eventually
 from raftkit_core import Config
 from raftkit_core.admin.health import ClusterStatus, next_step, verdict, why_not_stop
 from raftkit_core.errors import RaftError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.testing import Simulation
 from raftkit_core.testing.cluster import memory_cluster
@@ -61,7 +62,7 @@ async def test_a_bad_link_to_the_leader_is_named_for_as_long_as_it_lasts(faults,
         assert state == "degraded"
         assert words in sentence
         assert "Partial failures" in next_step(cluster)
-        assert not flaws(sim.raft("n2").vitals()), "it would leave the balancer"
+        assert not flaws(NodeAccess(sim.raft("n2")).vitals()), "it would leave the balancer"
         assert why_not_stop(cluster, "n1") is None
 
         getattr(sim.hub.lasting, faults).clear()
@@ -107,7 +108,7 @@ async def test_a_leader_whose_link_is_too_narrow_to_commit_is_named_and_stays():
         await asyncio.sleep(10)
         assert "n1 leads, but commits nothing" in verdict(await seen(sim))[1]
         await writing
-        assert sim.raft("n1").vitals().leader_fault is None
+        assert NodeAccess(sim.raft("n1")).vitals().leader_fault is None
         assert sim.leader_now() == "n1"
 
 
@@ -129,7 +130,7 @@ async def test_a_leader_whose_reads_of_the_log_hang_is_named(caplog):
         await asyncio.sleep(5)
         for text in (verdict(await seen(cluster))[1], caplog.text):
             assert "n1 leads, but cannot read its log" in text
-        assert not flaws(cluster.raft("n1").vitals())
+        assert not flaws(NodeAccess(cluster.raft("n1")).vitals())
 
 
 def test_the_cause_of_a_later_release_is_a_flaw_too():

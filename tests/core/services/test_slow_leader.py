@@ -8,6 +8,7 @@ from waiting import eventually
 
 from raftkit_core import Config
 from raftkit_core.errors import RaftError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.health import leader_faults
 from raftkit_core.testing import Simulation
 
@@ -61,7 +62,7 @@ async def test_a_preferred_node_stays_away_while_its_disk_is_slow_and_returns_af
         sim.disk("n1").latency = SLOW
         await write_for(sim, 200 + 20 * pause, pause)
         assert term(sim) == before + 1
-        assert sim.raft("n1").vitals().has_given_way
+        assert NodeAccess(sim.raft("n1")).vitals().has_given_way
         sim.disk("n1").latency = FAST
         await write_for(sim, 20 + 6 * pause, pause)
         assert sim.leader_now() == "n1"
@@ -155,9 +156,9 @@ async def test_a_probation_grows_while_faults_repeat_and_is_forgiven_later(monke
         sim.disk("n1").latency = (3, 3)
         await write_for(sim, 1)
         sim.disk("n1").latency = FAST
-        await eventually(lambda: sim.raft("n1").vitals().has_given_way, 10)
+        await eventually(lambda: NodeAccess(sim.raft("n1")).vitals().has_given_way, 10)
         began = sim.now
-        await eventually(lambda: not sim.raft("n1").vitals().has_given_way, 100)
+        await eventually(lambda: not NodeAccess(sim.raft("n1")).vitals().has_given_way, 100)
         return sim.now - began
 
     async with led_by_n1(priority=5) as sim:

@@ -10,6 +10,7 @@ from raftkit_core import Config
 from raftkit_core.admin.health import ClusterStatus, verdict, why_not_stop
 from raftkit_core.errors import RaftError
 from raftkit_core.network.disturbances import DROP
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.soundness import Vitals, flaws
@@ -43,7 +44,7 @@ async def view(cluster):
 
 
 def kinds(raft):
-    return [flaw.kind for flaw in flaws(raft.vitals())]
+    return [flaw.kind for flaw in flaws(NodeAccess(raft).vitals())]
 
 
 async def test_a_voter_whose_disk_hangs_is_not_sound_and_the_others_must_not_be_stopped():

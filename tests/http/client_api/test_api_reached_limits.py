@@ -8,6 +8,7 @@ from class_forms import both_forms
 from served_gateway import gateway_of, single_node
 
 from raftkit_core import Replicated, command
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.replicated.tracking import timers
 from raftkit_core.services.health import incidents
 from raftkit_core.testing.cluster import memory_cluster
@@ -25,7 +26,7 @@ def quick_polls(monkeypatch):
 
 @asynccontextmanager
 async def waiting(node):
-    after = (await node.raft.line("lock/a")).revision
+    after = (await NodeAccess(node.raft).line("lock/a")).revision
     polling = asyncio.ensure_future(node.http.get(f"{node.url}/v1/places/lock/a?after={after}&wait_ms=60000"))
     yield
     async with node.raft.lock("a"), await polling:

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from library_nodes import cluster, connection_of, proxy
 
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.types.kv import Get
 from raftkit_http import Client
 from raftkit_http.api import middleware as guard
@@ -126,9 +127,9 @@ async def test_a_socket_that_waits_for_a_lock_is_not_closed_as_silent_or_idle(
 
         raft = nodes.rafts["n1"]
         async with raft.lock("report"):
-            before = await raft.line("lock/report")
+            before = await NodeAccess(raft).line("lock/report")
             waiting = asyncio.create_task(work())
-            assert (await raft.line("lock/report", after=before.revision)).waiting == 1
+            assert (await NodeAccess(raft).line("lock/report", after=before.revision)).waiting == 1
             await asyncio.sleep(0.5)
         await asyncio.wait_for(waiting, 10)
         assert await answered(nodes.urls["n1"], "/v1/places/granted") == 1

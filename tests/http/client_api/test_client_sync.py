@@ -16,6 +16,7 @@ from counting import Add
 from library_nodes import cluster, counted, encode, proxy
 
 from raftkit_core.errors import ConfigError, OutcomeUnknown, RaftError, Unreachable
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.types.kv import Put
 from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import SyncClient
@@ -235,7 +236,7 @@ async def test_a_global_client_works_in_its_process_and_in_forked_ones(tmp_path:
     async with cluster(tmp_path, machine="kv") as nodes:
         command = [sys.executable, "-W", "default::ResourceWarning", "-c", FORKING, nodes.urls["n1"]]
         run = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
-        sessions = nodes.rafts["n1"].session_count
+        sessions = NodeAccess(nodes.rafts["n1"]).session_count
     refused = "the client belongs to the process that this one was forked from\n"
     assert run.stdout == 2 * refused + "['parent again', 'session', 'session']\n"
     assert run.stderr == ""

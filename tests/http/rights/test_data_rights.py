@@ -7,6 +7,7 @@ from guarded_nodes import Counters, Tokens, guarded_node
 
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.replicated.running.codec import Correction
 from raftkit_core.types.data import CorrectState
 
@@ -15,7 +16,9 @@ pytestmark = pytest.mark.slow
 
 async def test_an_ordinary_write_cannot_carry_a_correction(tmp_path):
     async with guarded_node(Tokens(tmp_path), state_machine=Counters) as node:
-        correction = Correction(CorrectState(["count"], "7", (await node.raft.data.get(["count"], 30)).check))
+        correction = Correction(
+            CorrectState(["count"], "7", (await NodeAccess(node.raft).data.get(["count"], 30)).check)
+        )
         assert (await node.ask("write", "POST", "/v1/write", correction)).status == 400
         for is_direct in True, False:
             body = node.raft.machine.codec.encode_command(correction)

@@ -9,6 +9,7 @@ from guarded_nodes import Counters, Tokens, guarded_node, guarding
 from served_gateway import b64
 
 from raftkit_core.admin.tokens import revoke_token
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_http.api.openapi import path_of
 from raftkit_http.etcd.routes import etcd_routes
@@ -92,14 +93,14 @@ async def poll_across(node, who, name, change):
     session = await session_of(node, who)
     async with node.raft.lock(LOCK.removeprefix("lock/")):
         assert (await node.ask(who, "POST", "/v1/places", entering(session))).data["token"] == 0
-        full_path, body = POLL_ROWS[path][0](session, (await node.raft.line(LOCK)).revision)
+        full_path, body = POLL_ROWS[path][0](session, (await NodeAccess(node.raft).line(LOCK)).revision)
         polling = send(node, who, method, full_path or path, body)
         await asyncio.sleep(0.2)
         assert not polling.done()
         change(node)
         assert node.access.refresh()
     reply = await polling
-    (holder,) = (await node.raft.line(LOCK)).holders
+    (holder,) = (await NodeAccess(node.raft).line(LOCK)).holders
     return reply, str(holder.token)
 
 
@@ -161,6 +162,6 @@ async def test_a_proposed_write_gets_its_true_outcome(tmp_path, method):
         assert not writing.done()
         cluster.hub.heal()
         reply = await writing
-        (holder,) = (await node.raft.line(LOCK)).holders
+        (holder,) = (await NodeAccess(node.raft).line(LOCK)).holders
         assert reply.status == 200
         assert str(holder.token) in reply.text

@@ -12,6 +12,7 @@ from guarded_nodes import Tokens, guarded_node
 
 from raftkit_core import Replicated, command
 from raftkit_core.admin.tokens import begin_rotation, end_rotation, revoke_token, write_private
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_http import Client
 from raftkit_http.etcd.routes import etcd_routes
 from raftkit_http.routes import frames
@@ -79,7 +80,7 @@ async def test_only_the_idle_connections_of_a_revoked_token_are_closed(tmp_path,
 
 async def test_a_long_poll_tells_a_revoked_token_nothing(tmp_path):
     async with guarded_node(Tokens(tmp_path)) as node, node.raft.register("web", b"first"):
-        after = (await node.raft.line("register/web")).revision
+        after = (await NodeAccess(node.raft).line("register/web")).revision
         polling = asyncio.create_task(node.ask("read", "GET", f"/v1/places/register/web?after={after}&wait_ms=4000"))
         await asyncio.sleep(0.2)
         assert not polling.done()

@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 
 from raftkit_core.errors import QuorumWouldBeLost, RaftError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.runtime import log_writer
 from raftkit_core.services.damage import leaving, rejoin, repair
 from raftkit_core.testing.simulation.faults import FaultPlayer
@@ -126,7 +127,7 @@ class SimDamage(SimAutopilot):
         """The nodes that have damage, or have not yet recovered from it."""
 
         def is_harmed(node: NodeId, disk: FileDisk) -> bool:
-            has_flaw = node in self._sim.running and bool(self._sim.raft(node).vitals().damaged)
+            has_flaw = node in self._sim.running and bool(NodeAccess(self._sim.raft(node)).vitals().damaged)
             return bool(disk.damage or disk.flips_next or disk.rejoin) or has_flaw
 
         return [node for node, disk in self._disks.items() if is_harmed(node, disk)]
@@ -287,7 +288,9 @@ class SimDamage(SimAutopilot):
         self.judge.demotions.add((stored.log_id, others))
         # Nobody can refuse a demotion for damage that no check has found yet, and it takes away a second voter.
         running = [each for each in others if each in sim.running]
-        self._had_several |= any(self._disks[each].damage and not sim.raft(each).vitals().damaged for each in running)
+        self._had_several |= any(
+            self._disks[each].damage and not NodeAccess(sim.raft(each)).vitals().damaged for each in running
+        )
         try:
             change = sim.raft(leader).change_membership(others, retain=True, if_membership=stored.log_id, timeout=5)
             await sim.loop.create_task(change, context=sim.context(leader).copy())
@@ -384,7 +387,9 @@ class SimDamage(SimAutopilot):
             if node not in sim.running or node not in members.nodes or not is_intact(sim, members, node):
                 return f"{node} is no running member"
             # A learner's rejoin ends only when all voters are healthy.
-            is_waiting = bool(excused) and not self._disks[node].damage and not sim.raft(node).vitals().damaged
+            is_waiting = (
+                bool(excused) and not self._disks[node].damage and not NodeAccess(sim.raft(node)).vitals().damaged
+            )
             if node in harmed and not is_waiting:
                 return f"{node} has not recovered"
         return "nobody leads" if sim.leader_now() is None else None
@@ -412,7 +417,7 @@ class SimDamage(SimAutopilot):
         for node in self._harmed():
             if node not in sim.running or sim.inside(node).engine.has_lost_log:
                 continue
-            if LOG in {*sim.raft(node).vitals().damaged, *(each.part for each in self._disks[node].damage)}:
+            if LOG in {*NodeAccess(sim.raft(node)).vitals().damaged, *(each.part for each in self._disks[node].damage)}:
                 sim.trace.seen("damage.flaw_until_restart")
                 sim.crash(node)
                 await self._operator.start(node)

@@ -14,6 +14,7 @@ from failures import is_ours
 
 from raftkit_core import Config, Node, load_plugins, open_raft
 from raftkit_core.errors import RaftError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.testing.virtual_time import OWNER, VirtualClock
 from raftkit_http import Client
 
@@ -223,7 +224,7 @@ class World(logging.Handler):
             assert not status.needs_rejoin
             locks = [(each.name, each.held, each.waiting) for each in (await raft.list_places()).lines]
             members = raft.metrics().value.membership
-            return *await self.app.read(raft, "stale"), status.digest, raft.session_count, locks, members
+            return *await self.app.read(raft, "stale"), status.digest, NodeAccess(raft).session_count, locks, members
 
         await self.catch_up()
         first, *others = [await self.on(node_id, look) for node_id in self.nodes]

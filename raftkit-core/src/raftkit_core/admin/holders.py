@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 
 from raftkit_core.admin.status import LineStatus, PlacesStatus, PlaceStatus, SessionsStatus, SessionStatus
+from raftkit_core.errors import BadRequest
 from raftkit_core.locks.state import LockRecord, LockRequestId
 from raftkit_core.sessions.state import Sessions
 from raftkit_core.system.machine import SystemMachine
@@ -22,7 +23,9 @@ async def locks_status(
     node_id: str, system: SystemMachine, prefix: str, limit: int, wall: float, only: Callable[[str], bool] | None = None
 ) -> PlacesStatus:
     """Summarise the locks whose names start with ``prefix`` and satisfy ``only``. Other tasks run in between, so the
-    locks may change while the summary is built."""
+    locks may change while the summary is built. Raises: BadRequest."""
+    if limit < 1:
+        raise BadRequest(f"limit is {limit}", hint="ask for at least 1 name")
     places, sessions = system.places, system.sessions
     await checkpoint(len(places) / STEP_NAMES)
     names = places.names(prefix)
@@ -53,7 +56,9 @@ async def sessions_status(
     node_id: str, system: SystemMachine, after: int, limit: int, wall: float, token: str | None = None
 ) -> SessionsStatus:
     """Summarise the sessions with an id above ``after``; with ``token``, only those of that access token. Other
-    tasks may run between two sessions."""
+    tasks may run between two sessions. Raises: BadRequest."""
+    if limit < 1:
+        raise BadRequest(f"limit is {limit}", hint="ask for at least 1 session")
     found: list[SessionStatus] = []
     own = [
         each

@@ -14,6 +14,7 @@ from raftkit_core.errors import ConfigError, Fatal
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.node.blocking import SyncRaft
 from raftkit_core.node.raft import Raft
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.node.sigterm import exit_if_last, handled_by
 from raftkit_core.node.threads import GroupAddress, address_of
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -110,7 +111,7 @@ class OpeningRaft:
     async def _run_until_shutdown(self) -> Raft:
         raft = await self._started()
         try:
-            raft.run_beside(_exit_at_sigterm(raft), f"sigterm-{raft.id}")
+            NodeAccess(raft).run_beside(_exit_at_sigterm(raft), f"sigterm-{raft.id}")
         except BaseException:
             await raft.shutdown()
             raise
@@ -166,7 +167,7 @@ class _Block:
         self._sigterm = ExitStack()
         loop = asyncio.get_running_loop()
         self._sigterm.enter_context(handled_by(lambda: loop.call_soon_threadsafe(self._terminate)))
-        raft.run_beside(self._watch(), f"block-{raft.id}")
+        NodeAccess(raft).run_beside(self._watch(), f"block-{raft.id}")
 
     async def _watch(self) -> None:
         await self._raft.stopped()

@@ -208,7 +208,7 @@ class LinearizableReads:
         await self.wait_applied(read_log_id, max(deadline - self._loop.time(), 0.001))
 
     def confirm_at_once(self, timeout: float, consistency: str) -> Reply[bool] | None:
-        """``Raft.confirm_at_once`` describes the behaviour. With a task, the same reads take 9 to 65 % more
+        """``NodeAccess.confirm_at_once`` describes the behaviour. With a task, the same reads take 9 to 65 % more
         instructions."""
         is_in_memory = type(self._core.worker.machine) is KvStateMachine
         return self.confirm_without_task(timeout, consistency) if is_in_memory else None

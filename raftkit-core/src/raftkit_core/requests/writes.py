@@ -379,8 +379,8 @@ class Writes:
     def write_at_once(
         self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None, timeout: float
     ) -> Reply[list[ClientWriteResponse | RaftError]] | None:
-        """Write on the leader without a task; ``Raft.write_at_once`` describes the behaviour. With a task, the same
-        writes take 26 to 33 % more instructions."""
+        """Write on the leader without a task; ``NodeAccess.write_at_once`` describes the behaviour. With a task, the
+        same writes take 26 to 33 % more instructions."""
         if not self._core.engine.is_leader or self._must_encode_ahead(commands) or self.may_have_missed_switch():
             return None
         try:

@@ -26,7 +26,7 @@ async def get_health(call: Call) -> web.Response:
 
 async def post_member_list(call: Call) -> web.Response:
     await read_request(call, Empty)
-    call.raft.check_has_state()
+    call.node.check_has_state()
     membership = call.raft.metrics().value.membership.membership
     members = [
         message(
@@ -43,7 +43,7 @@ async def post_member_list(call: Call) -> web.Response:
 
 async def post_status(call: Call) -> web.Response:
     await read_request(call, Empty)
-    call.raft.check_has_state()
+    call.node.check_has_state()
     status = await call.raft.status()
     return json_response(
         message(

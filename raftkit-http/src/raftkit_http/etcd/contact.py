@@ -14,6 +14,6 @@ def require_leader_if_asked(call: Call) -> None:
     """Raises: EtcdError if the client asks for a leader, and this node has heard none for too long."""
     if call.request.headers.get(HAS_LEADER_HEADER) == "true":
         try:
-            call.raft.check_contact()
+            call.node.check_contact()
         except QuorumNotEnough as error:
             raise EtcdError(Code.UNAVAILABLE, "etcdserver: no leader") from error

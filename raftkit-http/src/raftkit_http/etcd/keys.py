@@ -90,7 +90,7 @@ async def post_range(call: Call) -> web.Response:
     query = _range(request)
     rights.require_query(call, query)
     if request.serializable:
-        call.raft.check_has_state()
+        call.node.check_has_state()
     else:
         await confirm_position(call, ReadPolicy.READ_INDEX)
     revision = request.revision if request.revision > 0 else None

@@ -54,7 +54,7 @@ async def post_watch(call: Call) -> web.StreamResponse:
     keys = keys_of(request.key or b"\0", request.range_end)  # etcd takes an empty key as the lowest one
     rights.require_keys(call, keys)
     require_watch_slot(call)
-    call.raft.check_has_state()
+    call.node.check_has_state()
     try:
         watch = await _open(call, keys, request.start_revision)
     except Compacted as error:
@@ -129,7 +129,7 @@ class _Sender:
             if changes:
                 await asyncio.sleep(0)
             else:
-                call.raft.check_has_state()  # a removed node will never get another change
+                call.node.check_has_state()  # a removed node will never get another change
                 require_leader_if_asked(call)
         # Clients resume after the reported revision. So a node that has not reached the watch's start reports none.
         if self._request.progress_notify and watch.position <= applied_revision(call.raft):

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import Overloaded
 from raftkit_core.kv.base import has_records
-from raftkit_core.node.server_access import memory_reads_of
 from raftkit_core.services.classes.short_queries import NeedsRead
 from raftkit_core.types.decoding import DECODE_ERRORS
 from raftkit_core.types.keys import If, IfResult, KeyRecord, Range, RangeResult
@@ -63,7 +62,7 @@ class Pages:
 
     def __init__(self, call: Call) -> None:
         self._call = call
-        in_memory = memory_reads_of(call.raft)
+        in_memory = call.node.memory_reads()
         self._reads = in_memory or _MachineReads(call)
         self.at_once = 1 if in_memory else PAGES_AT_ONCE
         self._wait_seconds = 0 if in_memory else PAGE_SECONDS  # concurrent pages may have to wait for each other

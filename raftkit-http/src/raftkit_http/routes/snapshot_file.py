@@ -9,7 +9,6 @@ from contextlib import aclosing
 from aiohttp import web
 
 from raftkit_core.errors import NotFound
-from raftkit_core.node.server_access import check_gives_snapshot
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.sending import wants_body
 from raftkit_http.routes.declare import Routes
@@ -40,7 +39,7 @@ async def get_snapshot(call: Call) -> web.StreamResponse:
     if call.api.closing:
         raise call.api.stop_error()
     await call.api._requested_snapshot.wait(BUILD_WAIT_SECONDS)
-    check_gives_snapshot(call.raft, even_if_outvoted=call.query.flag("outvoted"))
+    call.node.check_gives_snapshot(even_if_outvoted=call.query.flag("outvoted"))
     source = await call.raft.get_snapshot()
     if source is None:
         raise NotFound(f"{call.raft.id} has no snapshot yet", hint="let it write one: raftkit snapshot create")

@@ -9,6 +9,7 @@ from piloted import CONFIG, Piloted
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import ChangeMembershipError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.verdicts import judge
 from raftkit_core.testing.inside import Inside
@@ -75,7 +76,7 @@ async def test_a_wrong_standby_is_never_promoted_also_not_before_it_was_compared
         await cluster.becomes("n1 n2 n3", "n4")
         await cluster.stays(15)
         assert "n4 has a state that differs from the majority's" in (await cluster.report()).blocked
-        assert [flaw.kind for flaw in flaws(cluster.raft("n4").vitals())] == ["diverged"]
+        assert [flaw.kind for flaw in flaws(NodeAccess(cluster.raft("n4")).vitals())] == ["diverged"]
         with pytest.raises(ChangeMembershipError, match="n4 cannot become a voter"):
             await cluster.raft("n1").admin.change_membership(["n1", "n2", "n4"], force=True)
 
@@ -128,7 +129,7 @@ async def test_a_wrong_leader_that_cannot_hand_over_sends_no_snapshot_also_after
         await asyncio.sleep(10)
         assert (await cluster.total("n3"), cluster.wrong("n1")) == (1, {"n1"})
         await cluster.start("n2")
-        await cluster.until(lambda: not flaws(cluster.raft("n3").vitals()))
+        await cluster.until(lambda: not flaws(NodeAccess(cluster.raft("n3")).vitals()))
         assert await cluster.total("n3") == 2
 
 

@@ -7,6 +7,7 @@ import pytest
 from in_folders import POLICY, damage_events, in_folders
 from waiting import eventually
 
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.storage import places
 from raftkit_core.types.soundness import flaws
 
@@ -24,7 +25,7 @@ async def test_a_removed_link_is_only_a_warning(tmp_path, storage, machine):
         assert "no longer leads to" in warning
         await cluster.write(400)
         await cluster.snapshot(raft)
-        assert not flaws(raft.vitals())
+        assert not flaws(NodeAccess(raft).vitals())
         await cluster.stop("n1")
         assert not (tmp_path / "release").exists()
         cluster.root = tmp_path / "shared"
@@ -38,13 +39,13 @@ async def test_only_the_same_files_count_as_back(tmp_path, storage):
         raft = cluster.rafts["n1"]
         await cluster.write(5)
         moved = (tmp_path / "n1").rename(tmp_path / "moved")
-        await eventually(lambda: raft.vitals().has_lost_log)
+        await eventually(lambda: NodeAccess(raft).vitals().has_lost_log)
         shutil.copytree(moved, tmp_path / "n1")
         await asyncio.sleep(0.3)
-        assert not raft.vitals().has_log_again
+        assert not NodeAccess(raft).vitals().has_log_again
         shutil.rmtree(tmp_path / "n1")
         moved.rename(tmp_path / "n1")
-        await eventually(lambda: "needs a restart" in flaws(raft.vitals())[0].text)
+        await eventually(lambda: "needs a restart" in flaws(NodeAccess(raft).vitals())[0].text)
         await cluster.stop("n1")
         await cluster.start("n1")
         await cluster.has_all_keys("n1")

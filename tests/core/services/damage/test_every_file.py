@@ -12,6 +12,7 @@ from live_folders import copy_folder
 from waiting import eventually
 
 from raftkit_core.errors import RaftError, Stopped, StorageCorrupt
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.storage.data_folder import RestartToRejoin
 from raftkit_core.types.soundness import flaws
 
@@ -98,7 +99,11 @@ async def recovers(cluster, node_id):
             raft = await cluster.start(node_id)
         with suppress(RaftError):
             is_whole = len(await raft.kv_list("k", limit=1000, timeout=0.3)) == cluster.written
-            return is_whole and not flaws(raft.vitals()) and not (cluster.folder(node_id) / "rejoining").exists()
+            return (
+                is_whole
+                and not flaws(NodeAccess(raft).vitals())
+                and not (cluster.folder(node_id) / "rejoining").exists()
+            )
 
     await eventually(is_well)
     await cluster.has_all_keys(node_id)
@@ -170,7 +175,7 @@ async def test_a_leader_with_a_damaged_state_lets_another_send_the_snapshot(tmp_
         raft = await cluster.start("n1")
         await (await cluster.leader()).admin.transfer_leader("n1")
         raft.trigger().snapshot()
-        await eventually(lambda: raft.vitals().damaged == ("state machine",) and not raft.is_leader)
+        await eventually(lambda: NodeAccess(raft).vitals().damaged == ("state machine",) and not raft.is_leader)
         assert raft.fatal is None
 
 

@@ -12,6 +12,7 @@ from waiting import eventually
 
 from raftkit_core.admin.health import next_step, verdict, why_not_stop
 from raftkit_core.errors import NeedsRejoin, RaftError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.damage import file_watch
 from raftkit_core.services.health.space import fullest_disk
 from raftkit_core.storage.data_folder import DataFolder
@@ -49,7 +50,7 @@ async def test_a_leader_without_a_log_transfers_the_leadership_and_acknowledges_
         lost = await cluster.leader()
         term = lost.metrics().value.current_term
         delete(cluster.folder(lost.id))
-        await eventually(lambda: lost.vitals().has_lost_log and not lost.is_leader)
+        await eventually(lambda: NodeAccess(lost).vitals().has_lost_log and not lost.is_leader)
         leader = await cluster.leader()
         assert leader.metrics().value.current_term == term + 1
         end = lost.metrics().value.last_log_id
@@ -78,7 +79,7 @@ async def test_the_only_node_keeps_its_memory_even_if_a_write_fails_before_it_lo
         with pytest.raises(RaftError):
             await raft.write(Put("large", bytes(500_000)), timeout=1)  # this needs a new segment
         assert raft.fatal is None
-        assert raft.vitals().has_lost_log
+        assert NodeAccess(raft).vitals().has_lost_log
         assert "n1 has lost its log" in verdict(await cluster.status())[1]
 
         source = await raft.get_snapshot()
@@ -118,7 +119,7 @@ async def test_a_database_behind_a_symbolic_link_is_not_missing(tmp_path):
         raft = cluster.rafts["n1"]
         assert await raft._adapters.folder.look([raft._adapters.storage]) == ([None], None)
         (tmp_path / "elsewhere.db-wal").unlink()
-        await eventually(lambda: raft.vitals().has_lost_log)
+        await eventually(lambda: NodeAccess(raft).vitals().has_lost_log)
 
 
 async def test_a_write_that_meets_damage_leaves_the_node_its_memory(tmp_path):
@@ -133,7 +134,7 @@ async def test_a_write_that_meets_damage_leaves_the_node_its_memory(tmp_path):
             await raft.write(Put("k", b""), timeout=0.5)
         await eventually(lambda: any("a page is malformed" in each for each in damage_events(raft)))
         assert raft.fatal is None
-        assert raft.vitals().has_lost_log
+        assert NodeAccess(raft).vitals().has_lost_log
         await cluster.has_all_keys("n1")
 
 

@@ -8,6 +8,7 @@ from in_folders import in_folders
 from waiting import eventually
 
 from raftkit_core.config import LogsSinceLast
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.damage import file_watch
 from raftkit_core.services.health import obsolete_snapshots, space
 from raftkit_core.testing.cluster import outcome
@@ -24,7 +25,7 @@ def sole_node(root):
 async def lose_state(cluster):
     (cluster.folder("n1") / "kv.db").rename(cluster.root / "kv.db")
     await cluster.write(1)
-    await eventually(lambda: cluster.rafts["n1"].vitals().damaged)
+    await eventually(lambda: NodeAccess(cluster.rafts["n1"]).vitals().damaged)
 
 
 async def check_restart(cluster):

@@ -6,6 +6,7 @@ import pytest
 
 from raftkit_core import AutopilotPolicy, Config
 from raftkit_core.errors import PeerBusy, StorageError
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.damage import file_watch
 from raftkit_core.storage.data_folder import RestartToRejoin
 from raftkit_core.testing import Simulation
@@ -91,8 +92,8 @@ async def test_a_job_that_saves_the_identity_does_not_stop_a_node_without_a_log(
         node = await a_follower(sim)
         raft = sim.raft(node)
         sim.disk(node).delete(LOG_FOLDER)
-        await sim.eventually(lambda: raft.vitals().has_lost_log, "the loss")
-        raft.run_beside(raft._core.writer.in_turn(raft._identity.save_format), "levels")
+        await sim.eventually(lambda: NodeAccess(raft).vitals().has_lost_log, "the loss")
+        NodeAccess(raft).run_beside(raft._core.writer.in_turn(raft._identity.save_format), "levels")
         await sim.run_for(1)
         assert raft.fatal is None
 
@@ -103,10 +104,10 @@ async def test_a_node_with_a_flaw_in_its_log_still_notices_a_deleted_file():
         raft = sim.raft(node)
         raft._services.status._repair.found(LOG, StorageError("an entry has another checksum"))
         await sim.run_for(2)
-        assert (raft.vitals().damaged, raft.vitals().has_lost_log) == ((LOG,), False)
+        assert (NodeAccess(raft).vitals().damaged, NodeAccess(raft).vitals().has_lost_log) == ((LOG,), False)
         sim.disk(node).delete(MANIFEST)
         await sim.run_for(1)
-        assert raft.vitals().has_lost_log
+        assert NodeAccess(raft).vitals().has_lost_log
 
 
 async def test_a_node_that_loses_its_log_during_an_installation_refuses_the_snapshot():
@@ -122,7 +123,7 @@ async def test_a_node_that_loses_its_log_during_an_installation_refuses_the_snap
         installing = asyncio.ensure_future(sim.raft(node).install_full_snapshot(vote, await leader.get_snapshot()))
         await sim.eventually(lambda: sim.inside(node).engine.is_installing, "the installation")
         disk.delete(LOG_FOLDER)
-        await sim.eventually(lambda: sim.raft(node).vitals().has_lost_log, "the loss")
+        await sim.eventually(lambda: NodeAccess(sim.raft(node)).vitals().has_lost_log, "the loss")
         disk.hung = False
         with pytest.raises(PeerBusy, match="is gone"):
             await installing

@@ -11,6 +11,7 @@ from waiting import eventually
 from raftkit_core.admin.health import next_step, verdict
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import StorageCorrupt, StorageFull
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.damage import file_watch
 from raftkit_core.storage import file_snapshots
 from raftkit_core.storage.interface import LogBatch
@@ -29,7 +30,9 @@ def segments(folder):
 
 
 async def repaired(raft):
-    await eventually(lambda: any("has repaired" in each for each in damage_events(raft)) and not raft.vitals().damaged)
+    await eventually(
+        lambda: any("has repaired" in each for each in damage_events(raft)) and not NodeAccess(raft).vitals().damaged
+    )
 
 
 HARMS = {
@@ -190,7 +193,7 @@ async def test_a_repair_that_fails_is_a_flaw_until_it_succeeds(tmp_path, checks_
             patched.setattr(SegmentLogStorage, "rewrite_files", fail)
             flip(cluster.folder("n1") / "log/manifest")
             await eventually(lambda: "n1 cannot repair its log yet: the disk is full" in damage_events(raft))
-            assert raft.vitals().damaged == ("log",)
+            assert NodeAccess(raft).vitals().damaged == ("log",)
             await cluster.write(1)
         await repaired(raft)
 

@@ -24,6 +24,7 @@ from raftkit_core.errors import (
     QuorumNotEnough,
     RequestTooLarge,
 )
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.replicated.leader.effects import Effect, decode_effect
 from raftkit_core.replicated.rows import EffectRows
 from raftkit_core.state_machine.change_sets import Change
@@ -41,7 +42,7 @@ async def since(raft, cursor, kind=None):
 
 
 async def correct(raft, path, text):
-    return await raft.call(CorrectState(path, text, (await raft.data.get(path, 5)).check))
+    return await raft.call(CorrectState(path, text, (await NodeAccess(raft).data.get(path, 5)).check))
 
 
 def with_sets(mirror):
@@ -244,7 +245,7 @@ async def test_corrections_reach_all_nodes_and_the_feed():
         await Office(raft).book("ann", 3)
         await correct(raft, ["bookings", "1", "price"], '"9.00"')
         await correct(raft, ["bookings", "2"], None)
-        await correct(raft, ["bookings", "7"], (await raft.data.get(["bookings", "1"], 5)).json)
+        await correct(raft, ["bookings", "7"], (await NodeAccess(raft).data.get(["bookings", "1"], 5)).json)
         await correct(raft, ["seats", '{"row":1}'], json.dumps("0" * 32))
         await correct(raft, ["nested", "2030-01-01"], '{"1":[1]}')
         await correct(raft, ["nested", "2030-01-01", "2"], "[2]")
@@ -258,7 +259,7 @@ async def test_corrections_reach_all_nodes_and_the_feed():
 
 async def test_a_correction_is_refused_if_the_record_has_changed_even_just_before():
     async with running(3, Office) as (_, raft):
-        check = (await raft.data.get(["total"], 5)).check
+        check = (await NodeAccess(raft).data.get(["total"], 5)).check
         calls = [raft.call(CorrectState(["total"], text, check)) for text in "12"]
         assert list(map(type, await asyncio.gather(*calls, return_exceptions=True))) == [int, PreconditionFailed]
 
@@ -277,7 +278,7 @@ async def test_a_wrong_correction_changes_nothing():
             ("bookings 1 guest", None, "cannot be deleted"),
             ("bookings 1 price", None, "cannot be deleted"),
             ("bookings 2 guest", '"bob"', "the key before 'guest' does not exist"),
-            ("note", (await raft.data.get(["note"], 5)).json, "cannot express"),
+            ("note", (await NodeAccess(raft).data.get(["note"], 5)).json, "cannot express"),
         ]:
             with pytest.raises(CommandRejected, match=why):
                 await correct(raft, path.split(), text)
@@ -298,7 +299,7 @@ async def test_all_kept_changes_can_be_listed_while_writes_displace_the_oldest()
     async with running(1, Office, config=Config(feed_bytes=2000)) as (_, raft):
         for _ in range(20):
             await Office(raft).add("bolt")
-        feed = await raft.data.feed("", "", None, False, 5)
+        feed = await NodeAccess(raft).data.feed("", "", None, False, 5)
         for _ in range(2):
             await Office(raft).add("bolt")
         assert [each.revision for each in await feed.take(99, 1)] == [each.index for each in await since(raft, None)]
@@ -335,7 +336,7 @@ async def test_a_correction_does_not_turn_a_model_into_one_that_looks_alike():
         await Offers(raft).fill(0)
         for path in ["sales"], ["sales", "2"]:
             with pytest.raises(CommandRejected, match="cannot express"):
-                await correct(raft, path, (await raft.data.get(path, 5)).json)
+                await correct(raft, path, (await NodeAccess(raft).data.get(path, 5)).json)
         await correct(raft, ["sales", "2", "guest"], '"eve"')
         await correct(raft, ["sales", "1"], None)
         assert raft.machine.state.sales == {2: Refund(guest="eve", code=b"")}
@@ -345,23 +346,23 @@ async def test_a_correction_can_satisfy_a_stricter_validator(monkeypatch):
     async with running(1, Offers) as (_, raft):
         await Offers(raft).fill(0)
         await correct(raft, ["offers", "1", "extras", "a"], None)
-        assert (await raft.data.get(["offers", "1", "extras"], 5)).json == '{"b":2}'
+        assert (await NodeAccess(raft).data.get(["offers", "1", "extras"], 5)).json == '{"b":2}'
         monkeypatch.setattr(Offer, "least_price", 1)
         with pytest.raises(CommandRejected, match="too cheap"):
             await correct(raft, ["offers", "1", "price"], "-5")
         await correct(raft, ["offers", "1", "price"], "5")
-        assert (await raft.data.get(["offers", "1"], 5)).json == '{"price":5,"extras":{"b":2}}'
+        assert (await NodeAccess(raft).data.get(["offers", "1"], 5)).json == '{"price":5,"extras":{"b":2}}'
 
 
 async def test_a_look_up_refuses_a_long_list_without_encoding_all_of_it(monkeypatch):
     async with running(1, Offers) as (_, raft):
         await Offers(raft).fill(500)
-        assert json.loads((await raft.data.get(["lines"], 5)).json) == ["x" * 100] * 500
+        assert json.loads((await NodeAccess(raft).data.get(["lines"], 5)).json) == ["x" * 100] * 500
         await Offers(raft).fill(9000)
         encode, parts = raft.machine._state.encode, []
         monkeypatch.setattr(raft.machine._state, "encode", lambda value: parts.append(encode(value)) or parts[-1])
         with pytest.raises(RequestTooLarge):
-            await raft.data.get(["lines"], 5)
+            await NodeAccess(raft).data.get(["lines"], 5)
         assert 0 < sum(map(len, parts)) < 300_000
 
 
@@ -370,4 +371,4 @@ async def test_collections_can_be_replaced_whole():
         for name, text in ("line", "[%d]"), ("latest", '{"maxlen":3,"items":[%d]}'), ("by_guest", '{"a":[%d]}'):
             for number in 1, 2:
                 await correct(raft, [name], text % number)
-                assert (await raft.data.get([name], 5)).json == text % number
+                assert (await NodeAccess(raft).data.get([name], 5)).json == text % number

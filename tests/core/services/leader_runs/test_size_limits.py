@@ -10,6 +10,7 @@ from tills import followers, running
 
 from raftkit_core import Config, Replicated, command
 from raftkit_core.errors import BadCommand, CommandRejected
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.replicated.leader.paths import MAX_SHOWN_BYTES
 from raftkit_core.types.data import CorrectState, PreviewCorrection
 
@@ -39,7 +40,7 @@ class Archive(Replicated, run_on="leader"):
 
 async def correct(raft, path, value):
     text = None if value is None else json.dumps(value)
-    return await raft.call(CorrectState(path, text, (await raft.data.get(path, 5)).check))
+    return await raft.call(CorrectState(path, text, (await NodeAccess(raft).data.get(path, 5)).check))
 
 
 async def test_a_record_among_the_arguments_counts_once():
@@ -85,11 +86,11 @@ async def test_the_largest_corrected_record_can_be_corrected_again():
 async def test_a_correction_stores_nothing_above_the_limit(path, value):
     async with running(1, Archive) as (_, raft):
         await correct(raft, ["documents", "a"], {"body": "old"})
-        before = await raft.data.get(path[:1], 5)
+        before = await NodeAccess(raft).data.get(path[:1], 5)
         with pytest.raises(CommandRejected, match="more than 65536 bytes"):
             await correct(raft, path, value)
         await Archive(raft).add(Document(""))  # its effect would have what the refusal has left
-        assert await raft.data.get(path[:1], 5) == before
+        assert await NodeAccess(raft).data.get(path[:1], 5) == before
         await correct(raft, ["documents", "a", "body"], "new")
         assert raft.machine.state.documents == {"a": Document("new")}
 

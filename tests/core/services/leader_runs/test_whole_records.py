@@ -21,6 +21,7 @@ from tills import install, running
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.client.data import DataCalls, stored_at
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.replicated.description import call_from_json
 from raftkit_core.replicated.editing.omitted_fields import Place
 from raftkit_core.replicated.encoding.copying import Shape
@@ -172,14 +173,14 @@ class Backup(DataCalls):
 
 async def correct(raft, path, text=None, backup=None):
     """Do what ``raftkit state set`` and ``delete`` do."""
-    old = await raft.data.get(path, 5)
+    old = await NodeAccess(raft).data.get(path, 5)
     source = ()
     if backup:
         record, layout = await stored_at(backup, path[: old.depth])
         source = encoded(record), layout
     preview = await raft.call(PreviewCorrection(path, text, old.check, *source))
     await raft.call(CorrectState(path, preview.json, old.check, preview.record))
-    assert (await raft.data.get(path, 5)).json == preview.json, "it has stored something else"
+    assert (await NodeAccess(raft).data.get(path, 5)).json == preview.json, "it has stored something else"
 
 
 async def check_views(cluster, kind, has_feed):
@@ -192,7 +193,7 @@ async def check_views(cluster, kind, has_feed):
         backup = Backup(await listed(raft.machine.snapshot()))
         assert apply({}, await listed(backup.export())) == {"records": expected}, "a backup"
         for key, value in expected.items():
-            assert json.loads((await raft.data.get(["records", key], 5)).json) == value, "a look-up"
+            assert json.loads((await NodeAccess(raft).data.get(["records", key], 5)).json) == value, "a look-up"
         events = await listed(raft.changes(follow=False)) if has_feed else []
         latest = {str(row.path[1]): row.value for event in events for row in event.changes}
         assert latest == {key: expected[key] for key in latest}, "the feed"

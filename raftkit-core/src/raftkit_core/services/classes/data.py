@@ -45,7 +45,7 @@ FEED_BATCH_BYTES = 16 * 1024
 
 
 class DataService:
-    """``Raft.data``, for transports. All reads are linearizable. They raise BadRequest unless the node runs a
+    """``NodeAccess.data``. All reads are linearizable. They raise BadRequest unless the node runs a
     replicated class, and one with the name ``machine`` if that is not empty."""
 
     def __init__(
@@ -213,6 +213,3 @@ class Feed:
 
 def _missed(why: str, machine: LeaderMachine) -> Compacted:
     return Compacted(why, oldest=machine.recent.floor + 1, hint="export again, and continue at the export's cursor")
-
-
-__all__ = ["DataService", "Feed"]

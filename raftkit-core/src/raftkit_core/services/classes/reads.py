@@ -27,6 +27,6 @@ class ClassReads:
         reads.use_class(self._queries, WatchedQueries(core, self._queries, reads.confirm))
 
     def short_queries(self, policy: ReadPolicy, timeout: float) -> ShortQueries:
-        """``Raft.short_queries`` describes the behaviour."""
+        """``NodeAccess.short_queries`` describes the behaviour."""
         refresh = partial(self._reads.refresh_time, policy, timeout, self._loop.time() + timeout)
         return ShortQueries(self._queries, self._core.check_readable, None if policy is ReadPolicy.STALE else refresh)

@@ -17,7 +17,7 @@ class NeedsRead(Exception):
 
 
 class ShortQueries:
-    """Made by ``Raft.short_queries``."""
+    """Made by ``NodeAccess.short_queries``."""
 
     def __init__(
         self, queries: Queries, check_readable: Callable[[], None], refresh_time: Callable[[], Awaitable[None]] | None
@@ -53,6 +53,3 @@ class ShortQueries:
             raise NeedsRead from None
         self._time.was_read = self._machine.has_read_time
         return result
-
-
-__all__ = ["NeedsRead", "ShortQueries"]

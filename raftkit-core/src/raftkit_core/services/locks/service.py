@@ -92,8 +92,8 @@ class LockService:
         return Entered(None) if request is None else Entered(request.token, request.slot)
 
     def at_once(self, operation: LockChange, timeout: float) -> Reply[Entered | LockReleased] | None:
-        """:meth:`enter` or :meth:`leave` without a task; ``Raft.lock_at_once`` describes the behaviour. With a task,
-        they take 17 to 19 % more instructions."""
+        """:meth:`enter` or :meth:`leave` without a task; ``NodeAccess.lock_at_once`` describes the behaviour. With a
+        task, they take 17 to 19 % more instructions."""
         core = self._core
         is_prepared = self._are_tokens_raised() and not core.sessions.needs_wall_clock(core.engine)
         if not core.engine.is_leader or not is_prepared or self._former_holders_seconds() > 0:

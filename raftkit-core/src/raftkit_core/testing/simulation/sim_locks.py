@@ -10,6 +10,7 @@ from raftkit_core.errors import LockLost, RaftError
 from raftkit_core.locks.api import Lock
 from raftkit_core.locks.client import Held, LockCalls, LockKeeper
 from raftkit_core.node.raft import Raft
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.sessions.client import ClientSession
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.types.locks import LOCK, Enter, Granted, Line
@@ -51,12 +52,16 @@ class SimLockCalls(LockCalls):
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         found: list[Granted] = await self._client.at_a_node(
-            lambda raft: raft.granted_places(session, after=after, timeout=min(timeout, LOCK_ATTEMPT_SECONDS))
+            lambda raft: NodeAccess(raft).granted_places(
+                session, after=after, timeout=min(timeout, LOCK_ATTEMPT_SECONDS)
+            )
         )
         return found
 
     async def line(self, name: str, after: int | None, timeout: float) -> Line:
-        found: Line = await self._client.at_a_node(lambda raft: raft.line(name, after=after, timeout=timeout))
+        found: Line = await self._client.at_a_node(
+            lambda raft: NodeAccess(raft).line(name, after=after, timeout=timeout)
+        )
         return found
 
 
