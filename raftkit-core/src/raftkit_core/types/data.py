@@ -73,4 +73,4 @@ class CorrectionPreview(msgspec.Struct, frozen=True):
     """The whole record in its stored form; None if it is deleted."""
 
 
-__all__ = ["AppliedEffect", "CorrectState", "CorrectionPreview", "PreviewCorrection", "StateSizes", "StateValue"]
+__all__ = ["CorrectState", "CorrectionPreview", "PreviewCorrection", "StateSizes", "StateValue"]

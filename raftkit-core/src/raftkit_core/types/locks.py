@@ -74,4 +74,4 @@ def given_name(name: str) -> str:
     return name.partition("/")[2] if name.startswith((LOCK, SEMAPHORE, ELECTION, REGISTRY)) else name
 
 
-__all__ = ["Capacity", "Enter", "Granted", "Holder", "Line", "LockName"]
+__all__ = ["Holder"]
