@@ -140,3 +140,29 @@ async def test_a_key_expires_in_an_idle_cluster_whose_leader_dies():
         await asyncio.sleep(15)
         assert await cache.get(("a", 1)) == [1]
         await cache.size().until(lambda size: size == 0, timeout=30)
+
+
+class WithNone(Replicated):
+    cache: ExpiringDict[str | None, int]
+
+
+def test_the_key_none_lives_as_long_as_any_other():
+    app = rehearse(WithNone)
+    assert [app.cache.add(None, n, 60).result() for n in (1, 2)] == [True, False]
+    assert app.cache.renew(None, 600).result()
+    advance(app, seconds=590)
+    assert (app.cache.get(None).result(), app.cache.items().result()) == (1, [(None, 1)])
+    advance(app, seconds=10)
+    assert (app.cache.get(None).result(), app.cache.size().result()) == (None, 0)
+    app.cache.set(None, 3, 60).result()
+    assert app.cache.pop(None).result() == 3
+    app.cache.set(None, 4, 60).result()
+    assert app.cache.clear().result() == 1
+
+
+def test_a_log_that_every_node_runs_replays_the_key_none_as_it_was_written():
+    class Replayed(WithNone, run_on="all"):
+        pass
+
+    cache = rehearse(Replayed).cache
+    assert [cache.add(None, n, 60).result() for n in (1, 2)] == [True, True]
