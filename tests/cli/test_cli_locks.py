@@ -113,11 +113,27 @@ def test_the_supervisor_kills_a_command_at_its_deadline_without_help_from_raftki
     assert running.status in (-signal.SIGKILL, -signal.SIGTERM)
 
 
+@pytest.mark.parametrize("verb", ["lock", "elect"])
 @pytest.mark.parametrize(
-    ("line", "warns"),
-    [("true -q", True), ("true --json a", True), ("true a -- b", True), ("-q true a", False), ("-- true -q", False)],
+    ("line", "missing"),
+    [
+        ("report touch ran -v", "--"),
+        ("report touch --group default ran", "--"),
+        ("report touch ran -- b", "--"),
+        ("-- env touch ran", "NAME"),
+        ("--wait 0s -- env touch ran", "NAME"),
+    ],
 )
-def test_an_argument_that_raftkit_takes_from_the_command_gives_a_warning(raftkit, line, warns):
-    done = raftkit("lock", "report", "--wait", "0s", *line.split())
-    assert (done.exit_code, "-- is missing before true" in done.stderr) == (0, warns)
-    assert raftkit.cluster.calls[-1] == ("lock", ("report", 0.0))
+def test_a_command_that_would_lose_a_word_to_raftkit_is_not_run(raftkit, verb, line, missing):
+    done = raftkit(verb, *line.split())
+    assert (done.exit_code, os.path.exists("ran")) == (2, False)
+    assert f"{missing} is missing before" in done.stderr
+    assert f"{verb} NAME [OPTIONS] -- COMMAND" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "name"), [("report -q true a", "report"), ("report -- true -q", "report"), ("-- -1 true -q", "-1")]
+)
+def test_a_command_that_keeps_all_its_words_is_run(raftkit, line, name):
+    assert raftkit("lock", "--wait", "0s", *line.split()).exit_code == 0
+    assert raftkit.cluster.calls[-1] == ("lock", (name, 0.0))

@@ -320,8 +320,8 @@ def test_a_nested_lock_command_is_refused_only_if_it_asks_for_the_same_lock(lock
     (tmp_path / "plain").write_text("echo without a first line")
     (tmp_path / "plain").chmod(0o700)
     inner = f"{sys.executable} -m raftkit_cli -e {url} lock"
-    output = locked(f"{inner} -- other ./plain; {inner} job -- true").communicate()[0]
-    assert all(text in output for text in ("NAME is missing", "without a first line", "LOCK_HELD"))
+    output = locked(f"{inner} other -- ./plain; {inner} job -- true").communicate()[0]
+    assert all(text in output for text in ("without a first line", "LOCK_HELD"))
 
 
 @process
