@@ -86,7 +86,10 @@ def refuse_second_restore(settings: NodeSettings, members: Mapping[str, Node], f
     """Raise CliError unless this is the one node on which a backup of the ``former`` members is restored. Stopped
     nodes cannot tell each other, so it is the lowest id that all of them know."""
     own = settings.node_id
-    first = min(settings.initial_cluster or members or (former if _joins_others(settings) else ()), default=own)
+    known = {*(settings.initial_cluster or members or (former if _joins_others(settings) else ()))}
+    if own in former and former[own].peer == advertised(settings.network):  # no copy, whatever peers its settings name
+        known.update(former)
+    first = min(known, default=own)
     if own != first:
         raise CliError(
             "SPLIT",
