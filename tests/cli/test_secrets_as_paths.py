@@ -140,3 +140,27 @@ def test_names_of_files_are_neither_refused_nor_masked():
 def test_a_new_folder_may_have_a_name_like_a_token(raftkit):
     assert raftkit("certs", "dev", "n1", "--out", LIKE_A_TOKEN, endpoint=None).exit_code == 0
     assert Path(LIKE_A_TOKEN, "n1.pem").exists()
+
+
+HEXADECIMAL = "9f3a5c7e1b2d4086" * 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("secret", [HEXADECIMAL, f"{HEXADECIMAL},{HEXADECIMAL}\n"])
+def test_the_secret_of_a_cluster_in_place_of_a_clients_file(raftkit, secret, unused_port):
+    url = f"https://127.0.0.1:{unused_port}"
+    outputs = [trace_of(lambda n=n: SyncClient([url], **{n: secret})) for n in ("ca", "token_file")]
+    for words in ["status"], ["context", "set", "a"]:
+        for option in "--cacert", "--token-file":
+            done = raftkit("-v", *words, option, secret, endpoint=url)
+            outputs.append(done.stdout + done.stderr)
+    for output in outputs:
+        assert "takes the name of a file" in output
+        assert_hidden(secret, output)
+
+
+@pytest.mark.slow
+def test_a_file_may_have_a_hexadecimal_name(raftkit):
+    assert raftkit("token", "new", "app", "--role", "read", "--out", HEXADECIMAL, endpoint=None).exit_code == 0
+    assert raftkit("context", "set", "a", "--token-file", HEXADECIMAL, endpoint=URL).exit_code == 0
+    SyncClient(["https://127.0.0.1:1"], token_file=HEXADECIMAL)

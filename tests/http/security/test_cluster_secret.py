@@ -275,7 +275,7 @@ def test_host_names_are_checked_as_soon_as_another_ca_is_trusted(authority):
 def told(error):
     """The error as an error tracker reports it, with the variables of raftkit's frames."""
     stack = traceback.TracebackException.from_exception(error, capture_locals=True).stack
-    return f"{error!r} {error.hint} {[frame.locals for frame in stack if 'raftkit_' in frame.filename]}"
+    return f"{error!r} {vars(error)} {[frame.locals for frame in stack if 'raftkit_' in frame.filename]}"
 
 
 UNFIT = {
@@ -304,6 +304,26 @@ async def test_an_unfit_secret_is_refused_and_not_quoted(secret, why, tmp_path):
         with pytest.raises(ConfigError, match=why) as refused:
             kind(["https://127.0.0.1:1"], secret=secret)
         assert OLD[:31] not in told(refused.value)
+
+
+@pytest.mark.parametrize("mistake", [{"secrets": OLD}, {"datadir": "n1"}, {"config_file": "missing.toml"}])
+def test_a_mistake_in_another_argument_of_a_node_reveals_no_secret(mistake):
+    async def start():
+        await opening
+
+    opening = open_raft("n1", network="https://127.0.0.1:0", secret=OLD, **mistake)
+    for call in opening.result, lambda: asyncio.run(start()):
+        with pytest.raises((TypeError, ConfigError), match=r"unexpected keyword|missing\.toml") as refused:
+            call()
+        assert OLD not in told(refused.value)
+
+
+@pytest.mark.parametrize("kind", [Client, SyncClient])
+@pytest.mark.parametrize("mistake", [{"timeout": 0}, {"ca": "missing.pem"}])
+def test_a_mistake_in_another_argument_of_a_client_reveals_no_token(kind, mistake):
+    with pytest.raises(ConfigError) as refused:
+        kind(["https://127.0.0.1:1"], token=OLD, **mistake)
+    assert OLD not in told(refused.value)
 
 
 @pytest.mark.parametrize("secret", [f"/{OLD}", f"{OLD}/+=", f"${OLD}", f"{{{OLD}", f"~/{OLD}", f"a/{OLD}\0", OLD * 999])

@@ -33,6 +33,13 @@ _ADAPTERS = (RaftLogStorage, RaftSnapshotStorage, RaftStateMachine, RaftNetworkF
 P = ParamSpec("P")
 
 
+class _Options(dict[str, Any]):
+    """Keyword arguments that ``repr`` hides, because error trackers report local variables, and one is the secret."""
+
+    def __repr__(self) -> str:
+        return f"<{', '.join(self)}>"
+
+
 def opening(start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, OpeningRaft]:
     """Decorate an async function that starts a node, so that it returns an :class:`OpeningRaft` instead of a
     coroutine."""
@@ -40,8 +47,9 @@ def opening(start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, Openin
     @functools.wraps(start)
     def opened(*args: P.args, **kwargs: P.kwargs) -> OpeningRaft:
         has_objects = any(isinstance(each, _ADAPTERS) for each in kwargs.values())
+        options = _Options(kwargs)
         return OpeningRaft(
-            lambda: _start_or_rejoin(lambda: start(*args, **kwargs), has_objects), lambda: address_of(*args, **kwargs)
+            lambda: _start_or_rejoin(lambda: start(*args, **options), has_objects), lambda: address_of(args, options)
         )
 
     opened.__annotations__ = start.__annotations__ | {"return": "OpeningRaft"}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from raftkit_core.config_file import NodeFile, load_node_file
@@ -24,8 +24,9 @@ class GroupAddress(NamedTuple):
         return self.listener == other.listener and self.group != other.group
 
 
-def address_of(node_id: object = None, *_: object, **options: Any) -> GroupAddress:
+def address_of(args: Sequence[object], options: Mapping[str, Any]) -> GroupAddress:
     """Return where ``open_raft`` serves a node with these arguments. Raises: ConfigError."""
+    node_id = args[0] if args else options.get("node_id")
     file = NodeFile() if options.get("config_file") is None else load_node_file(options["config_file"])
     network = options.get("network") or file.network or DEFAULT_NETWORK
     return GroupAddress(options.get("group") or file.group or DEFAULT_GROUP, (node_id or file.node_id, network))

@@ -23,6 +23,11 @@ class Hidden(str):
         return "'***'"
 
 
+def hidden(token: str | None) -> str | None:
+    """Raises nothing, so that a caller can replace its argument before any error has a traceback."""
+    return Hidden(token) if isinstance(token, str) else token
+
+
 def new_secret() -> str:
     return PREFIX + secrets.token_urlsafe(32)
 
@@ -37,6 +42,15 @@ def refuse_secret_as_path(path: Path | str, setting: str) -> None:
             raise ConfigError(
                 f"{setting} takes the name of a file, but got {what} itself", hint="name the file that contains it"
             )
+
+
+def refuse_cluster_secret_as_path(path: Path | str, setting: str) -> None:
+    """The same for a cluster's secret in hexadecimal. Use it only if the file must exist: a new one may be named so."""
+    if re.fullmatch(r"[0-9a-fA-F]{32}[0-9a-fA-F,\s]*", str(path)) and not os.path.exists(path):
+        raise ConfigError(
+            f"{setting} takes the name of a file, but got what looks like a secret",
+            hint="name a file; a cluster's secret goes into RAFTKIT_SECRET, or secret= in Python",
+        )
 
 
 __all__ = ["refuse_secret_as_path"]

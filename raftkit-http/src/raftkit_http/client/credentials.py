@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from raftkit_core.errors import AccessDenied, ConfigError, RaftError
 from raftkit_core.util.text_files import read_text
-from raftkit_core.util.token_secrets import Hidden, refuse_secret_as_path
+from raftkit_core.util.token_secrets import Hidden, refuse_cluster_secret_as_path, refuse_secret_as_path
 from raftkit_http.protocol.schema import GROUP_HEADER
 from raftkit_http.protocol.tls import ca_context, file_stamp
 
@@ -47,8 +47,9 @@ class Credentials:
     ) -> None:
         if token is not None and token_file is not None:
             raise ConfigError("a client takes token or token_file, not both")
-        refuse_secret_as_path(token_file or "", "token_file")
-        refuse_secret_as_path(ca or "", "ca")
+        for setting, path in ("token_file", token_file), ("ca", ca):
+            refuse_secret_as_path(path or "", setting)
+            refuse_cluster_secret_as_path(path or "", setting)
         self._group = {} if group is None else {GROUP_HEADER: quote(group, safe="")}
         self._token = None if token is None else _checked(token, "the token")
         self._token_file = None if token_file is None else _FollowedFile(Path(token_file), _read_token)
