@@ -10,6 +10,7 @@ from seeding import seeds
 
 from raftkit_core.errors import Compacted
 from raftkit_core.kv import watch as watching
+from raftkit_core.kv.key_index import INSERTED_CHANGES, KeyIndex
 from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.watch import ChangeRing, KvWatch, RangeWatch, has_large_revision, take_at_most
 from raftkit_core.requests import watch_resume
@@ -52,6 +53,15 @@ async def test_readers_at_any_distance_get_the_changes_of_a_full_scan(seed, monk
             assert taken == [c for c in every_change if first <= c.revision <= watch.position and low <= c.key < high]
             compared += len(taken)
     assert compared > 50
+
+
+@pytest.mark.parametrize("step", [INSERTED_CHANGES, INSERTED_CHANGES + 1])
+def test_the_index_stays_sorted_and_forgets_old_changes(step):
+    index, random = KeyIndex(0), Random(0)
+    changes = [(random.choice("abc"), revision) for revision in range(1, 4 * step + 1)]
+    for last, oldest in zip(range(step, 5 * step, step), (1, 1, 10, 20), strict=True):
+        index.extend(changes[last - step : last], last, oldest)
+        assert index.revisions("b", "c", 0) == [revision for key, revision in changes[oldest - 1 : last] if key == "b"]
 
 
 async def calls_of(*awaitables):

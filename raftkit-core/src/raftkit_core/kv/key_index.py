@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterable
+from bisect import bisect_left, insort
+from collections.abc import Sequence
+
+INSERTED_CHANGES = 64
+"""Up to this many changes are inserted one by one. Sorting would compare all keys again for each small write."""
 
 
 class KeyIndex:
@@ -11,13 +14,20 @@ class KeyIndex:
 
     def __init__(self, last: int) -> None:
         self.last = last
+        self._first = last + 1
         self._changes: list[tuple[str, int]] = []
 
-    def extend(self, changes: Iterable[tuple[str, int]], last: int, oldest: int = 0) -> None:
+    def extend(self, changes: Sequence[tuple[str, int]], last: int, oldest: int = 0) -> None:
         """Add the key and revision of all ``changes`` up to ``last``, and forget those before ``oldest``."""
-        self._changes = [each for each in self._changes if each[1] >= oldest]
-        self._changes += changes
-        self._changes.sort()
+        if oldest > self._first:
+            self._changes = [each for each in self._changes if each[1] >= oldest]
+            self._first = oldest
+        if len(changes) <= INSERTED_CHANGES:
+            for change in changes:
+                insort(self._changes, change)
+        else:
+            self._changes += changes
+            self._changes.sort()
         self.last = last
 
     def revisions(self, low: str, high: str, first: int) -> list[int]:
