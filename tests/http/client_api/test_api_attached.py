@@ -4,26 +4,27 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from typing import Any
 
 import pytest
 
 from raftkit_core import load_plugins
 from raftkit_core.errors import UnknownOption
+from raftkit_core.testing.cluster import memory_cluster
 from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.peer.network import HttpNetworkFactory
 from raftkit_http.protocol.settings import HttpSettings
 
 
-async def test_a_node_attached_to_its_transport_is_reached_by_the_plugins_client(fake_raft: Any) -> None:
+async def test_a_node_attached_to_its_transport_is_reached_by_the_plugins_client() -> None:
     factory = HttpNetworkFactory(HttpSettings.parse("http://127.0.0.1:0"))
-    factory.attach(fake_raft())
     try:
-        await factory.server.start()
-        async with load_plugins().client([factory.server.url], {"timeout": 2.0}) as client:
-            assert isinstance(client, HttpClusterClient)
-            assert (await client.kv_put("k", b"v")).revision == 1
-            assert (await client.status()).id == "n1"
+        async with memory_cluster(1) as cluster:
+            factory.attach(cluster.raft("n1"))
+            await factory.server.start()
+            async with load_plugins().client([factory.server.url], {"timeout": 2.0}) as client:
+                assert isinstance(client, HttpClusterClient)
+                assert (await client.kv_put("k", b"v")).revision == 2
+                assert (await client.status()).id == "n1"
     finally:
         await factory.close()
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import Overloaded
+from raftkit_core.testing.cluster import memory_cluster
 from raftkit_http.api.groups import GroupApis
 from raftkit_http.api.middleware import ApiLimits, Call, ClientApi
 from raftkit_http.server.byte_budget import ByteBudget
@@ -43,7 +44,7 @@ async def test_a_body_over_the_byte_budget_is_refused_until_the_budget_is_releas
         leaving.close()
         await is_empty(node.api.received)
         assert (await node.ask("PUT", "/v1/kv/k", data=BODY))[0] == 200
-        assert list(node.raft.data) == ["k", "small"]
+        assert list(node.data) == ["k", "small"]
 
 
 async def test_a_disconnect_during_the_body_is_not_a_server_error(
@@ -56,7 +57,7 @@ async def test_a_disconnect_during_the_body_is_not_a_server_error(
                 await asyncio.sleep(0.001)
         leaving.close()
         await is_empty(node.api.received)
-        assert node.raft.written == []
+        assert node.written == []
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
@@ -77,14 +78,14 @@ async def test_a_refusal_reaches_a_client_that_reads_only_after_it_has_sent_ever
 
 async def test_a_write_over_the_byte_budget_is_not_proposed(api_node: Any) -> None:
     async with api_node(limits=ApiLimits(max_writing_bytes=100_000, patience=0.01)) as node:
-        node.raft.hold = asyncio.Event()
+        node.log.hold = asyncio.Event()
         first = asyncio.create_task(node.ask("PUT", "/v1/kv/first", data=BODY))
-        await asyncio.wait_for(node.raft.arrived.wait(), 60)
+        await asyncio.wait_for(node.log.arrived.wait(), 60)
         status, answer = await node.ask("PUT", "/v1/kv/second", data=BODY)
         assert (status, answer["error"]["code"], answer["error"]["outcome"]) == (503, "OVERLOADED", "not_applied")
-        node.raft.hold.set()
+        node.log.hold.set()
         assert (await first)[0] == 200
-        assert list(node.raft.data) == ["first"]
+        assert list(node.data) == ["first"]
         await is_empty(node.api.writing)
 
 
@@ -103,7 +104,7 @@ async def test_a_write_is_refused_on_a_busy_node_after_half_of_its_timeout(
         node.api.writing.occupy("others", node.api.limits.max_writing_bytes * 5 // 8)
         status, answer = await node.ask("PUT", "/v1/kv/k", data=b"2")
         assert (status, answer["error"]["code"], answer["error"]["outcome"]) == (503, "OVERLOADED", "not_applied")
-        assert len(node.raft.written) == 1
+        assert len(node.written) == 1
 
 
 async def test_an_address_may_use_three_quarters_of_a_budget_and_any_size_fits_an_unused_budget() -> None:
@@ -163,7 +164,8 @@ async def test_a_waiter_cancelled_at_admission_releases_its_bytes() -> None:
 
 
 async def test_no_list_is_made_for_a_client_that_has_left(api_node: Any) -> None:
-    async with api_node() as node:
+    async with api_node(machine="plugin-kv") as node:
+        reads = node.record("read")
         node.api.reading.occupy("another", 2**30)
         _, leaving = await asyncio.open_connection("127.0.0.1", node.server.port)
         leaving.write(b"GET /v1/kv?consistency=stale&timeout_ms=60000 HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -177,11 +179,13 @@ async def test_no_list_is_made_for_a_client_that_has_left(api_node: Any) -> None
         async with asyncio.timeout(60):
             while node.api.requests.count:  # noqa: ASYNC110 (what is waited for is plain data)
                 await asyncio.sleep(0.001)
-        assert node.raft.reads == []
+        assert reads == []
 
 
-async def test_groups_of_one_process_share_the_byte_budget(fake_raft: Any) -> None:
-    apis, one, other = GroupApis([]), ClientApi(fake_raft()), ClientApi(fake_raft())
+async def test_groups_of_one_process_share_the_byte_budget() -> None:
+    async with memory_cluster(2, initialize=False) as cluster:
+        one, other = map(ClientApi, cluster.rafts.values())
+    apis = GroupApis([])
     apis.add("a", one)
     apis.add("b", other)
     for budget, shared in ((one.received, other.received), (one.writing, other.writing), (one.unsent, other.unsent)):

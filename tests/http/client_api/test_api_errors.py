@@ -56,7 +56,7 @@ async def test_a_raft_error_is_sent_with_its_http_status_and_envelope(
     api_node: Any, error: RaftError, status: int
 ) -> None:
     async with api_node() as node:
-        node.raft.failure = error
+        node.fail("write", error)
         async with node.http.post(f"{node.url}/v1/write", json={"delete": {"key": "k"}}) as response:
             answer = await response.json()
     assert response.status == status
@@ -79,7 +79,7 @@ async def test_an_unexpected_exception_is_reported_by_its_type_only(
     api_node: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with api_node() as node:
-        node.raft.failure = ValueError("/secret/path")
+        node.fail("write", ValueError("/secret/path"))
         status, answer = await node.ask("PUT", "/v1/kv/k", data=b"v")
     assert (status, answer["error"]["code"]) == (500, "INTERNAL")
     assert answer["error"]["message"] == "internal error: ValueError"
@@ -190,14 +190,15 @@ async def test_a_malformed_request_is_refused_with_an_envelope_and_changes_nothi
     api_node: Any, method: str, path: str, request_: dict[str, Any], expected: int
 ) -> None:
     async with api_node() as node:
+        operations = node.record("call")
         status, answer = await node.ask(method, path, **request_)
     assert status == expected, answer
     assert answer["ok"] is False
     assert answer["error"]["code"] in ERRORS_BY_CODE
     assert answer["error"]["outcome"] == "not_applied"
     assert answer["error"]["message"].isprintable()
-    assert node.raft.written == node.raft.operations == []
-    assert list(node.raft.membership.nodes) == ["n1"]
+    assert node.written == operations == []
+    assert list(node.members) == ["n1"]
 
 
 @pytest.mark.claim("threat-N11")
@@ -207,9 +208,8 @@ async def test_a_405_response_lists_the_allowed_methods(api_node: Any) -> None:
 
 
 @pytest.mark.claim("threat-N10")
-async def test_a_command_over_the_entry_limit_is_too_large_in_every_form(api_node: Any, fake_raft: Any) -> None:
-    raft = fake_raft(config=Config(max_entry_bytes=1000))
-    async with api_node(raft) as node:
+async def test_a_command_over_the_entry_limit_is_too_large_in_every_form(api_node: Any) -> None:
+    async with api_node(config=Config(max_entry_bytes=1000)) as node:
         status, answer = await node.ask("PUT", "/v1/kv/k", data=b"x" * 1000)
         assert (status, answer["error"]["code"]) == (413, "REQUEST_TOO_LARGE")
         status, _ = await node.ask("POST", "/v1/write", json={"put": {"key": "k", "value": "x" * 1000}})
@@ -218,7 +218,7 @@ async def test_a_command_over_the_entry_limit_is_too_large_in_every_form(api_nod
         status, _ = await node.ask("POST", "/v1/write", data=packed, headers={"Content-Type": "application/msgpack"})
         assert status == 413
         assert (await node.ask("PUT", "/v1/kv/k", data=b"x" * 900))[0] == 200
-    assert len(raft.written) == 1
+    assert len(node.written) == 1
 
 
 @pytest.mark.claim("threat-N10")
@@ -268,40 +268,43 @@ async def test_a_change_that_outlives_its_deadline_is_an_unknown_outcome_and_a_r
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkit_http.api.middleware.DEADLINE_GRACE_SECONDS", 0.01)
-    async with api_node() as node:
-        node.raft.hold = asyncio.Event()
+    async with api_node(machine="plugin-kv") as node:
+        node.log.hold = asyncio.Event()
+        node.hold_reads()
         status, write = await node.ask("PUT", "/v1/kv/k?timeout_ms=20", data=b"v")
         assert (status, write["error"]["code"], write["error"]["outcome"]) == (504, "OUTCOME_UNKNOWN", "unknown")
         status, read = await node.ask("GET", "/v1/kv/k?timeout_ms=20")
         assert (status, read["error"]["code"], read["error"]["outcome"]) == (504, "RPC_TIMEOUT", "not_applied")
-        node.raft.hold.set()
+        node.log.hold.set()
 
 
 async def test_a_change_completes_after_its_client_disconnects(api_node: Any) -> None:
     async with api_node() as node:
-        node.raft.hold = asyncio.Event()
-        body = b'{"voters":["n1"]}'
-        head = f"POST /v1/members/change HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n".encode()
+        node.log.hold = asyncio.Event()
+        await node.cluster.start("n2")
+        body = b'{"id":"n2","node":{"peer":"http://h:2"}}'
+        head = f"POST /v1/members HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n".encode()
         _, writer = await asyncio.open_connection("127.0.0.1", node.server.port)
         writer.write(head + b"Content-Type: application/json\r\n\r\n" + body)
-        await asyncio.wait_for(node.raft.arrived.wait(), 60)
+        await asyncio.wait_for(node.log.arrived.wait(), 60)
         writer.close()
         await writer.wait_closed()
-        node.raft.hold.set()
+        node.log.hold.set()
         await node.api.close()
-    assert len(node.raft.operations) == 1
+    assert list(node.members) == ["n1", "n2"]
+    assert node.raft.metrics().value.last_applied.index == 2
 
 
 @pytest.mark.claim("threat-T6")
 async def test_more_requests_than_the_limit_are_refused_definitely_but_status_still_answers(api_node: Any) -> None:
     async with api_node(limits=ApiLimits(max_requests=1)) as node:
-        node.raft.hold = asyncio.Event()
+        node.log.hold = asyncio.Event()
         first = asyncio.create_task(node.ask("PUT", "/v1/kv/k", data=b"1"))
-        await asyncio.wait_for(node.raft.arrived.wait(), 60)
+        await asyncio.wait_for(node.log.arrived.wait(), 60)
         status, refused = await node.ask("PUT", "/v1/kv/k", data=b"2")
         assert (status, refused["error"]["code"], refused["error"]["outcome"]) == (503, "OVERLOADED", "not_applied")
         assert (await node.ask("GET", "/v1/status"))[0] == 200
-        node.raft.hold.set()
+        node.log.hold.set()
         assert (await first)[0] == 200
         assert (await node.ask("PUT", "/v1/kv/k", data=b"3"))[0] == 200
 
@@ -319,7 +322,8 @@ async def test_a_closing_node_refuses_requests_as_not_applied(api_node: Any) -> 
 async def test_a_node_that_stops_ends_connections_that_a_proxy_would_use_again(api_node: Any) -> None:
     async with api_node() as node:
         for stops in (False, True):
-            node.raft.is_stopping = stops
+            if stops:
+                await node.raft.shutdown()
             async with node.http.get(f"{node.url}/v1/leader") as response:
                 assert (response.headers.get("Connection") == "close") is stops
 
@@ -354,7 +358,9 @@ async def test_a_request_on_a_surplus_connection_is_refused_definitely_but_probe
 @pytest.mark.slow
 async def test_reads_are_refused_while_too_many_large_answers_are_not_read(api_node: Any) -> None:
     size = 14 * 1024 * 1024
-    async with api_node(limits=ApiLimits(max_unsent_bytes=size * 3 // 2)) as node:
+    async with api_node(
+        limits=ApiLimits(max_unsent_bytes=size * 3 // 2), config=Config(max_entry_bytes=size + 1024)
+    ) as node:
         await node.raft.write(Put("big", b"v" * size))
         silent = []
         for _ in range(2):

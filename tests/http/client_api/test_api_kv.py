@@ -11,7 +11,7 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from raftkit_core.config import ReadPolicy
+from raftkit_core.config import Config, ReadPolicy
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH
 from raftkit_core.types.kv import MAX_KEY_BYTES, CompareAndSet, Delete, Get, ListKeys, Put
 from raftkit_http.client.base import HttpClusterClient
@@ -26,17 +26,17 @@ async def test_a_value_put_by_curl_is_read_back_as_text_with_its_revision(api_no
         status, put = await node.ask("PUT", "/v1/kv/hello", data=b"world")
         assert status == 200
         assert put["schema"] == "raftkit.write/1"
-        assert put["data"]["result"] == {"revision": 1, "previous_revision": 0, "changed": True}
+        assert put["data"]["result"] == {"revision": 2, "previous_revision": 0, "changed": True}
         status, got = await node.ask("GET", "/v1/kv/hello")
     assert (status, got["ok"]) == (200, True)
-    assert got["data"] == {"key": "hello", "value": "world", "revision": 1}
+    assert got["data"] == {"key": "hello", "value": "world", "revision": 2}
 
 
 async def test_binary_values_are_sent_as_base64(api_node: Any) -> None:
     async with api_node() as node:
         await node.ask("PUT", "/v1/kv/k", json={"value_b64": base64.b64encode(b"\xff\x00").decode()})
         _, got = await node.ask("GET", "/v1/kv/k")
-    assert got["data"] == {"key": "k", "value_b64": "/wA=", "revision": 1}
+    assert got["data"] == {"key": "k", "value_b64": "/wA=", "revision": 2}
 
 
 async def test_a_key_may_hold_slashes_and_any_percent_encoded_character(api_node: Any) -> None:
@@ -44,7 +44,7 @@ async def test_a_key_may_hold_slashes_and_any_percent_encoded_character(api_node
         for path in ("/v1/kv/a/b", "/v1/kv/%2F%3F%20%C3%A9", "/v1/kv/cas", "/v1/kv/x%2Fcas"):
             status, _ = await node.ask("PUT", path, data=b"1")
             assert status == 200
-    assert [command.key for command in node.raft.written] == ["a/b", "/? é", "cas", "x/cas"]
+    assert [command.key for command in node.written] == ["a/b", "/? é", "cas", "x/cas"]
 
 
 async def test_the_longest_key_fits_into_a_url_when_every_byte_is_escaped(api_node: Any) -> None:
@@ -54,7 +54,7 @@ async def test_the_longest_key_fits_into_a_url_when_every_byte_is_escaped(api_no
         assert (await node.ask("PUT", f"/v1/kv/{escaped}?if_revision=0", data=b"1"))[0] == 200
         assert (await node.ask("POST", f"/v1/kv/{escaped}/cas", json={"expected": "1", "value": "2"}))[0] == 200
         _, got = await node.ask("GET", f"/v1/kv/{escaped}")
-        assert got["data"] == {"key": key, "value": "2", "revision": 2}
+        assert got["data"] == {"key": key, "value": "2", "revision": 3}
         _, page = await node.ask("GET", f"/v1/kv?prefix={escaped}&after={escaped}&limit=1000&consistency=stale")
         assert page["data"]["items"] == []
         assert (await node.ask("DELETE", f"/v1/kv/{escaped}"))[0] == 200
@@ -84,12 +84,13 @@ async def test_an_absent_key_is_not_found(api_node: Any) -> None:
     ],
 )
 async def test_the_requested_consistency_is_passed_to_raft(api_node: Any, query: str, policy: ReadPolicy) -> None:
-    async with api_node() as node:
+    async with api_node(machine="plugin-kv") as node:
+        reads = node.record("read")
         await node.ask("GET", f"/v1/kv/k{query}")
         await node.ask("GET", f"/v1/kv{query}")
     found = [(Get("k"), ReadPolicy.STALE), (ListKeys(limit=1000, max_bytes=MAX_LIST_BYTES), ReadPolicy.STALE)]
-    assert [read for read in node.raft.reads if not callable(read[0])] == found, "at a position that is confirmed"
-    confirmed = [asked for query, asked in node.raft.reads if callable(query)]
+    assert [read for read in reads if not callable(read[0])] == found, "at a position that is confirmed"
+    confirmed = [asked for query, asked in reads if callable(query)]
     assert confirmed == ([] if policy is ReadPolicy.STALE else [policy] * 2)
 
 
@@ -100,8 +101,8 @@ async def test_preconditions_are_checked_and_a_failed_one_is_a_conflict(api_node
         assert (status, refused["error"]["code"]) == (409, "PRECONDITION_FAILED")
         assert refused["error"]["outcome"] == "not_applied"
         assert (await node.ask("DELETE", "/v1/kv/k?if_revision=7"))[0] == 409
-        assert (await node.ask("DELETE", "/v1/kv/k?if_revision=1"))[0] == 200
-    assert node.raft.data == {}
+        assert (await node.ask("DELETE", "/v1/kv/k?if_revision=2"))[0] == 200
+    assert node.data == {}
 
 
 async def test_compare_and_set_works_from_its_route(api_node: Any) -> None:
@@ -111,7 +112,7 @@ async def test_compare_and_set_works_from_its_route(api_node: Any) -> None:
         assert (await node.ask("POST", "/v1/kv/a/b/cas", json={"expected": "1", "value": "3"}))[0] == 409
         body = {"expected_b64": base64.b64encode(b"2").decode(), "value_b64": ""}
         assert (await node.ask("POST", "/v1/kv/a/b/cas", json=body))[0] == 200
-    assert node.raft.data["a/b"].value == b""
+    assert node.data["a/b"].value == b""
 
 
 @pytest.mark.parametrize(
@@ -128,8 +129,8 @@ async def test_compare_and_set_works_from_its_route(api_node: Any) -> None:
 async def test_a_command_can_be_written_in_every_form(api_node: Any, body: Any, command: Any) -> None:
     async with api_node() as node:
         status, answer = await node.ask("POST", "/v1/write", json=body)
-    assert (status, answer["data"]["log_index"], answer["data"]["term"]) == (200, 1, 1)
-    assert node.raft.written == [command]
+    assert (status, answer["data"]["log_index"], answer["data"]["term"]) == (200, 2, 1)
+    assert node.written == [command]
 
 
 async def test_an_encoded_command_is_taken_and_answered_in_messagepack(api_node: Any) -> None:
@@ -139,18 +140,16 @@ async def test_an_encoded_command_is_taken_and_answered_in_messagepack(api_node:
         async with node.http.post(f"{node.url}/v1/write", data=body, headers=headers) as response:
             answer = msgspec.msgpack.decode(await response.read())
             assert response.content_type == "application/msgpack"
-    assert answer["data"]["result"]["revision"] == 1
-    assert node.raft.written == [Put("k", b"v")]
+    assert answer["data"]["result"]["revision"] == 2
+    assert node.written == [Put("k", b"v")]
 
 
 @pytest.mark.real_io
 @pytest.mark.parametrize(
     ("levels", "expected"), [(MAX_COMMAND_DEPTH, 200), (MAX_COMMAND_DEPTH + 1, 400), (4000, 400), (5000, 413)]
 )
-async def test_the_depth_of_an_encoded_command_is_limited(
-    api_node: Any, fake_raft: Any, levels: int, expected: int
-) -> None:
-    async with api_node(fake_raft(machine="counter/1")) as node:
+async def test_the_depth_of_an_encoded_command_is_limited(api_node: Any, levels: int, expected: int) -> None:
+    async with api_node(machine="echo") as node:
         headers = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
         body = b"\x81\xa1a" + b"\x91" * (levels - 1) + b"\x00"
         async with node.http.post(f"{node.url}/v1/write", data=body, headers=headers) as response:
@@ -159,8 +158,8 @@ async def test_the_depth_of_an_encoded_command_is_limited(
     assert (body in answer) is (expected == 200)
 
 
-async def test_another_machine_takes_its_commands_as_json_and_has_no_keys(api_node: Any, fake_raft: Any) -> None:
-    async with api_node(fake_raft(machine="counter/1")) as node:
+async def test_another_machine_takes_its_commands_as_json_and_has_no_keys(api_node: Any) -> None:
+    async with api_node(machine="echo") as node:
         status, answer = await node.ask("POST", "/v1/write", json={"command": {"add": 3}})
         assert (status, answer["data"]["result"]) == (200, {"echo": {"add": 3}})
         for method, path, kwargs in [
@@ -170,7 +169,7 @@ async def test_another_machine_takes_its_commands_as_json_and_has_no_keys(api_no
         ]:
             status, answer = await node.ask(method, path, **kwargs)
             assert (status, answer["error"]["code"]) == (404, "NOT_FOUND")
-            assert "counter/1" in answer["error"]["message"]
+            assert "echo/1" in answer["error"]["message"]
 
 
 async def test_a_list_is_paged_by_limit_and_after(api_node: Any) -> None:
@@ -231,7 +230,7 @@ async def test_bytes_that_json_would_make_six_times_as_long_are_not_sent_as_text
 @pytest.mark.parametrize("byte", [b"\x00", b'"'], ids=["zeros", "quotes"])
 async def test_a_list_of_large_values_fits_the_client_response_limit(byte: bytes, api_node: Any) -> None:
     """Zero bytes are valid UTF-8, but each of them would take six bytes in a JSON string."""
-    async with api_node() as node, HttpClusterClient([node.url]) as client:
+    async with api_node(config=Config(max_entry_bytes=2**21)) as node, HttpClusterClient([node.url]) as client:
         for number in range(9):
             await node.raft.write(Put(f"k{number}", byte * 1024 * 1024))
         assert len(await client.kv_list("k")) == 9
@@ -274,8 +273,7 @@ async def test_a_page_that_ends_exactly_at_the_byte_limit_reports_more_keys(
 @pytest.mark.slow
 async def test_control_characters_in_keys_count_with_their_json_size_towards_the_page_limit(api_node: Any) -> None:
     async with api_node() as node:
-        for number in range(1000):
-            await node.raft.write(Put(f"{number:03}" + "\x01" * 4000, b""))
+        await node.raft.write_many([Put(f"{number:03}" + "\x01" * 4000, b"") for number in range(1000)])
         async with node.http.get(f"{node.url}/v1/kv") as response:
             assert len(await response.read()) < 1.1 * MAX_LIST_BYTES
             assert (await response.json())["data"]["more"]
@@ -286,8 +284,7 @@ async def test_concurrent_lists_do_not_block_the_event_loop(api_node: Any) -> No
     """However many lists are requested, one event loop iteration handles only a part of one list."""
     lists, keys = 40, 500
     async with api_node() as node:
-        for number in range(keys):
-            await node.raft.write(Put(f"k{number:03}", b"v"))
+        await node.raft.write_many([Put(f"k{number:03}", b"v") for number in range(keys)])
         made = 0
         most_in_a_turn = 0
         of = KeyValueBody.of

@@ -18,13 +18,13 @@ async def test_a_path_that_is_escaped_more_than_it_must_be_names_the_same_key(pa
     async with api_node() as node:
         status, _ = await node.ask("PUT", path.replace(" ", "%20"), data=b"v")
         assert status == 200
-        assert list(node.raft.data) == ["a b"]
+        assert list(node.data) == ["a b"]
 
 
 async def test_the_cas_suffix_of_a_path_may_be_escaped(api_node: Any) -> None:
     async with api_node() as node:
         status, _ = await node.ask("POST", "/v1/%6bv/x/%63as", json={"expected": None, "value": "v"})
-        assert (status, list(node.raft.data)) == (200, ["x"])
+        assert (status, list(node.data)) == (200, ["x"])
 
 
 @pytest.mark.parametrize("path", ["/v1/kv?prefix=%FF", "/v1/kv?%FF=a", "/v1/kv?after=%C3"])
@@ -61,7 +61,7 @@ async def test_a_header_that_is_given_twice_is_refused(
         headers = [*others.items(), *((name, value) for value in values)]
         status, answer = await node.ask("PUT", "/v1/kv/k", data=b"v", headers=headers)
         assert (status, answer["error"]["message"]) == (400, f"{name} is given twice")
-        assert not node.raft.data
+        assert not node.data
 
 
 async def test_a_duplicate_last_event_id_is_refused(api_node: Any) -> None:
@@ -102,14 +102,14 @@ async def test_the_error_for_an_invalid_body_points_to_its_documentation(api_nod
 
 
 @pytest.mark.slow
-async def test_write_routes_document_exactly_the_headers_that_they_read(api_node: Any, fake_raft: Any) -> None:
+async def test_write_routes_document_exactly_the_headers_that_they_read(api_node: Any) -> None:
     """To detect whether a route reads the session headers, send a session without a serial: such a route refuses it."""
     for route in routes():
         key = (route.method, route.path)
         if route.role != "write" or route.path.startswith("/v1/sessions"):
             continue
         path = route.path_example or route.path
-        async with api_node(fake_raft()) as node:
+        async with api_node() as node:
             options: dict[str, Any] = {} if route.body is None else {"json": route.example}
             status, answer = await node.ask(route.method, path, headers={"Raftkit-Session": "0" * 32 + "-1"}, **options)
             assert ("Raftkit-Session" in route.headers) == (status == 400), (key, answer)

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import re
 from typing import Any
 
-from raftkit_core.types.membership import Membership, Node
+from raftkit_core.admin.health import CONTACT_MS
+from raftkit_core.types.kv import Put
 from raftkit_http.routes.ui import page
 
 
-async def test_the_cluster_route_returns_every_member_a_verdict_and_the_next_step(
-    api_node: Any, fake_raft: Any
-) -> None:
-    raft = fake_raft()
-    nodes = {name: Node(f"http://127.0.0.1:{port}") for port, name in enumerate(("n1", "n2", "n3"), 1)}
-    raft.membership = Membership.of([list(nodes)], nodes)
-    async with api_node(raft) as node:
+async def test_the_cluster_route_returns_every_member_a_verdict_and_the_next_step(api_node: Any) -> None:
+    async with api_node() as node:
+        await node.add_voters("n2", "n3")
+        await node.cluster.applied(node.raft.metrics().value.last_applied.index)
+        await node.cluster.kill("n2")
+        await node.raft.write_many([Put("a", b""), Put("b", b"")])
+        await node.cluster.kill("n3")
+        await asyncio.sleep(CONTACT_MS / 1000 + 0.01)
         status, document = await node.ask("GET", "/v1/cluster")
         data = document["data"]
         assert (status, document["schema"]) == (200, "raftkit.cluster/1")
@@ -31,17 +34,24 @@ async def test_the_cluster_route_returns_every_member_a_verdict_and_the_next_ste
         assert [member["id"] for member in data["nodes"]] == ["n1", "n2", "n3"]
         assert data["nodes"][0]["status"]["role"] == "leader"
         assert data["nodes"][1]["status"] is None
-        assert data["nodes"][1]["error"] == "connection refused"
+        assert data["nodes"][1]["error"] == f"no node serves group 'default' at {node.cluster.address('n2').peer}"
         assert data["nodes"][1]["lag_entries"] == 2
 
 
 async def test_events_are_filtered_by_number_and_an_invalid_filter_is_refused(api_node: Any) -> None:
     async with api_node() as node:
-        _, document = await node.ask("GET", "/v1/cluster?events_after=n1:2")
-        assert [event["number"] for event in document["data"]["nodes"][0]["events"]] == [3]
-        _, document = await node.ask("GET", "/v1/events?after=1&limit=1")
+        first, second, *_, last = node.raft.events()
+        _, document = await node.ask("GET", f"/v1/cluster?events_after=n1:{last.number - 1}")
+        assert [event["number"] for event in document["data"]["nodes"][0]["events"]] == [last.number]
+        _, document = await node.ask("GET", f"/v1/events?after={first.number}&limit=1")
         assert document["data"]["events"] == [
-            {"number": 2, "at_ms": 1002, "term": 1, "kind": "role", "message": "n1 leads"}
+            {
+                "number": first.number + 1,
+                "at_ms": second.at_ms,
+                "term": second.term,
+                "kind": second.kind,
+                "message": second.message,
+            }
         ]
         for bad in ("n1", "n1:", "n1:-1", "n1:x", "%00:1", "n1:99999999999999999"):
             status, document = await node.ask("GET", f"/v1/cluster?events_after={bad}")

@@ -11,7 +11,9 @@ import aiohttp
 import msgspec
 import pytest
 
+from raftkit_core import Config
 from raftkit_core.errors import QuorumNotEnough
+from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.types.kv import Put
 from raftkit_http.api.middleware import ApiLimits
 from raftkit_http.routes import frames as socket_module
@@ -36,9 +38,9 @@ async def test_writes_and_reads_are_pipelined_and_answered_by_their_ids(api_node
         for _ in range(20):
             number, ok, data = await receive(socket)
             answers[number] = (ok, data["log_index"])
-        assert answers == {number: (True, number + 1) for number in range(20)}, "in the order they were sent"
+        assert answers == {number: (True, number + 2) for number in range(20)}, "in the order they were sent"
         await socket.send_bytes(pack([99, "read", {"get": {"key": "k3"}, "consistency": "stale"}]))
-        assert await receive(socket) == [99, True, {"item": {"key": "k3", "revision": 4, "value": "v"}}]
+        assert await receive(socket) == [99, True, {"item": {"key": "k3", "revision": 5, "value": "v"}}]
 
 
 @pytest.mark.parametrize(
@@ -81,7 +83,7 @@ async def test_a_text_message_closes_the_websocket(api_node: Any) -> None:
 
 async def test_an_error_of_the_raft_is_answered_with_its_outcome(api_node: Any) -> None:
     async with api_node() as node, node.http.ws_connect(f"{node.url}/v1/ws") as socket:
-        node.raft.failure = QuorumNotEnough("one of three")
+        node.fail("write", QuorumNotEnough("one of three"))
         await socket.send_bytes(put(1))
         number, ok, error = await receive(socket)
     assert (number, ok, error["code"], error["outcome"]) == (1, False, "NO_QUORUM", "not_applied")
@@ -92,22 +94,15 @@ async def test_no_more_requests_run_at_once_than_the_window_allows(api_node: Any
         api_node(limits=ApiLimits(max_socket_window=2)) as node,
         node.http.ws_connect(f"{node.url}/v1/ws") as socket,
     ):
-        arrivals = []
-        write = node.raft.write
-
-        async def counting(command: Any, *, timeout: float = 5.0) -> Any:
-            arrivals.append(command)
-            return await write(command, timeout=timeout)
-
-        node.raft.write = counting
-        node.raft.hold = asyncio.Event()
+        arrivals = node.record("write")
+        node.log.hold = asyncio.Event()
         for number in range(10):
             await socket.send_bytes(put(number))
-        await asyncio.wait_for(node.raft.arrived.wait(), 60)
+        await asyncio.wait_for(node.log.arrived.wait(), 60)
         await node.ask("GET", "/v1/status")  # these round trips give the server time to process the frames
         await node.ask("GET", "/v1/status")
         assert len(arrivals) == 2
-        node.raft.hold.set()
+        node.log.hold.set()
         assert [(await receive(socket))[0] for _ in range(10)] == list(range(10))
 
 
@@ -118,10 +113,10 @@ async def full_window(api_node: Any, **limits: int) -> AsyncIterator[tuple[Any, 
         api_node(limits=ApiLimits(max_socket_window=2, **limits)) as node,
         node.http.ws_connect(f"{node.url}/v1/ws", autoping=False) as socket,
     ):
-        node.raft.hold = asyncio.Event()
+        node.log.hold = asyncio.Event()
         for number in range(5):
             await socket.send_bytes(put(number))
-        await asyncio.wait_for(node.raft.arrived.wait(), 60)
+        await asyncio.wait_for(node.log.arrived.wait(), 60)
         yield node, socket
 
 
@@ -130,7 +125,7 @@ async def test_pings_are_answered_while_the_window_is_full(api_node: Any) -> Non
         await socket.ping(b"still there?")
         message = await socket.receive(timeout=5)
         assert (message.type, bytes(message.data)) == (aiohttp.WSMsgType.PONG, b"still there?")
-        node.raft.hold.set()
+        node.log.hold.set()
         assert [(await receive(socket))[0] for _ in range(5)] == list(range(5))
 
 
@@ -138,10 +133,10 @@ async def test_a_close_is_answered_while_the_window_is_full_and_cancels_waiting_
     async with full_window(api_node) as (node, socket):
         await socket.close()
         assert socket.close_code is not None
-        node.raft.hold.set()
+        node.log.hold.set()
         await node.ask("GET", "/v1/status")
         await node.ask("GET", "/v1/status")
-        assert len(node.raft.written) == 2
+        assert len(node.written) == 2
 
 
 @pytest.mark.parametrize("bound", ["max_socket_waiting", "SOCKET_WINDOW_BYTES"])
@@ -156,7 +151,7 @@ async def test_requests_beyond_a_full_window_are_refused_with_a_definite_outcome
             await socket.send_bytes(put(number))
             refused, ok, error = await receive(socket)
             assert (refused, ok, error["code"], error["outcome"]) == (number, False, "OVERLOADED", "not_applied")
-        node.raft.hold.set()
+        node.log.hold.set()
         assert [(await receive(socket))[:2] for _ in range(5)] == [[number, True] for number in range(5)]
         await socket.send_bytes(put(7))
         assert (await receive(socket))[:2] == [7, True]
@@ -168,13 +163,13 @@ async def test_a_request_that_times_out_in_the_queue_changed_nothing(api_node: A
         await socket.ping()
         await socket.receive(timeout=5)
         await asyncio.sleep(0.005)
-        node.raft.hold.set()
+        node.log.hold.set()
         answers = {}
         for _ in range(6):
             number, ok, data = await receive(socket)
             answers[number] = ok or (data["code"], data["outcome"])
         assert answers == dict.fromkeys(range(5), True) | {9: ("OVERLOADED", "not_applied")}
-        assert "late" not in node.raft.data
+        assert "late" not in node.data
 
 
 async def test_more_sockets_than_the_limit_are_refused(api_node: Any) -> None:
@@ -200,14 +195,24 @@ async def test_a_page_of_another_origin_gets_no_socket(api_node: Any) -> None:
         assert refused.value.status == 403
 
 
+class TooLargeResults(SimpleStateMachine):
+    name = "large/1"
+
+    def apply(self, command: Any) -> int:
+        return 2**70
+
+    def get_state(self) -> None:
+        return None
+
+    def set_state(self, state: None) -> None:
+        pass
+
+
 async def test_a_result_that_cannot_be_encoded_is_answered_with_an_error(
-    api_node: Any, fake_raft: Any, caplog: pytest.LogCaptureFixture
+    api_node: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The write was applied, so its sender must get an error rather than no response."""
-    raft = fake_raft(machine="echo")
-    raft._apply = lambda command: 2**70
-    raft._feed = lambda command, result: None
-    async with api_node(raft) as node, node.http.ws_connect(node.url + "/v1/ws") as socket:
+    async with api_node(machine=TooLargeResults) as node, node.http.ws_connect(node.url + "/v1/ws") as socket:
         await socket.send_bytes(msgspec.msgpack.encode([7, "write", msgspec.msgpack.encode({"a": 1})]))
         number, ok, error = await receive(socket)
     assert (number, ok, error["code"], error["outcome"]) == (7, False, "INTERNAL", "unknown")
@@ -217,14 +222,18 @@ async def test_a_result_that_cannot_be_encoded_is_answered_with_an_error(
 @pytest.mark.slow
 async def test_a_client_that_does_not_read_holds_only_one_response_in_memory(api_node: Any) -> None:
     size, count = 1024 * 1024, 60
-    async with api_node() as node, node.http.ws_connect(f"{node.url}/v1/ws", max_msg_size=0) as socket:
+    async with (
+        api_node(machine="plugin-kv", config=Config(max_entry_bytes=size + 1024)) as node,
+        node.http.ws_connect(f"{node.url}/v1/ws", max_msg_size=0) as socket,
+    ):
+        reads = node.record("read")
         await node.raft.write(Put("big", b"v" * size))
         transport = socket._conn.transport
         transport.pause_reading()
         for number in range(count):
             await socket.send_bytes(pack([number, "reads", ["linearizable", ["big"]]]))
         async with asyncio.timeout(60):
-            while len(node.raft.reads) < count or not node.api.unsent.used_bytes:  # noqa: ASYNC110 (plain data)
+            while len(reads) < count or not node.api.unsent.used_bytes:  # noqa: ASYNC110 (plain data)
                 await asyncio.sleep(0.01)
         await asyncio.sleep(0.1)
         assert size <= node.api.unsent.used_bytes < 2 * size

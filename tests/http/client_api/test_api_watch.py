@@ -12,7 +12,6 @@ import aiohttp
 import pytest
 
 from raftkit_core.errors import Compacted, NotFound, RaftError, Unreachable
-from raftkit_core.kv.watch import ChangeRing
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Delete, KvEvent, Put
 from raftkit_http.api.middleware import ApiLimits
@@ -50,17 +49,17 @@ async def test_changes_after_the_start_revision_arrive_as_events(api_node: Any) 
     async with api_node() as node:
         await node.raft.write(Put("a/1", b"one"))
         await node.raft.write(Put("b", b"other"))
-        async with node.http.get(f"{node.url}/v1/watch?prefix=a/&from_revision=1") as response:
+        async with node.http.get(f"{node.url}/v1/watch?prefix=a/&from_revision=2") as response:
             assert response.status == 200
             assert response.headers["Content-Type"] == "text/event-stream"
             assert response.headers["Cache-Control"] == "no-store"
             await node.raft.write(Put("a/2", b"\xff"))
             await node.raft.write(Delete("a/1"))
             assert await some(response, 4) == [
-                ("progress", {"revision": 0}),
-                ("put", {"type": "put", "key": "a/1", "revision": 1, "value": "one", "previous_revision": 0}),
-                ("put", {"type": "put", "key": "a/2", "revision": 3, "value_b64": "/w==", "previous_revision": 0}),
-                ("delete", {"type": "delete", "key": "a/1", "revision": 4, "previous_revision": 1}),
+                ("progress", {"revision": 1}),
+                ("put", {"type": "put", "key": "a/1", "revision": 2, "value": "one", "previous_revision": 0}),
+                ("put", {"type": "put", "key": "a/2", "revision": 4, "value_b64": "/w==", "previous_revision": 0}),
+                ("delete", {"type": "delete", "key": "a/1", "revision": 5, "previous_revision": 2}),
             ]
 
 
@@ -87,42 +86,40 @@ async def test_an_idle_watch_reports_the_current_revision(api_node: Any) -> None
     limits = ApiLimits(watch_progress_seconds=0.05)
     async with api_node(limits=limits) as node, node.http.get(f"{node.url}/v1/watch?prefix=a") as response:
         await node.raft.write(Put("b", b""))
-        assert await some(response, 2) == [("progress", {"revision": 0}), ("progress", {"revision": 1})]
+        assert await some(response, 2) == [("progress", {"revision": 1}), ("progress", {"revision": 2})]
 
 
-async def test_a_compacted_revision_is_410_with_the_oldest_one(api_node: Any, fake_raft: Any) -> None:
-    raft = fake_raft()
-    raft.changes = ChangeRing(max_entries=2)
-    async with api_node(raft) as node:
+async def test_a_compacted_revision_is_410_with_the_oldest_one(api_node: Any) -> None:
+    async with api_node() as node:
+        node.changes._max_entries = 2
         for number in range(5):
-            await raft.write(Put(str(number), b""))
-        status, document = await node.ask("GET", "/v1/watch?from_revision=3")
+            await node.raft.write(Put(str(number), b""))
+        status, document = await node.ask("GET", "/v1/watch?from_revision=4")
         assert status == 410
         assert document["error"]["code"] == "COMPACTED"
-        assert document["error"]["oldest"] == 4
+        assert document["error"]["oldest"] == 5
         assert document["error"]["hint"]
 
 
 async def test_a_watch_that_cannot_continue_ends_with_an_error_event(api_node: Any) -> None:
     async with api_node() as node, node.http.get(f"{node.url}/v1/watch") as response:
         assert (await some(response, 1))[0][0] == "progress"
-        node.raft.changes.continue_after(100)
+        node.changes.continue_after(100)
         ((name, error),) = await some(response, 1)
         assert (name, error["code"], error["oldest"]) == ("end", "COMPACTED", 101)
         assert await response.content.read() == b""
     async with api_node() as node, node.http.get(f"{node.url}/v1/watch") as response:
         assert (await some(response, 1))[0][0] == "progress"
-        node.raft.changes.close()
+        node.changes.close()
         ((name, error),) = await some(response, 1)
         assert (name, error["code"]) == ("end", "STOPPED")
 
 
 @pytest.mark.slow
-async def test_a_watcher_that_does_not_read_is_disconnected_and_frees_its_slot(api_node: Any, fake_raft: Any) -> None:
+async def test_a_watcher_that_does_not_read_is_disconnected_and_frees_its_slot(api_node: Any) -> None:
     limits = ApiLimits(watch_write_seconds=0.2, max_watches=1)
-    raft = fake_raft()
-    raft.changes = ChangeRing(max_bytes=64 * 1024 * 1024)
-    async with api_node(raft, limits=limits) as node:
+    async with api_node(limits=limits) as node:
+        node.changes._max_bytes = 64 * 1024 * 1024
         reader, writer = await asyncio.open_connection("127.0.0.1", node.server.port)
         writer.write(b"GET /v1/watch?from_revision=1 HTTP/1.1\r\nHost: localhost\r\n\r\n")
         await reader.readuntil(b"progress")
@@ -145,7 +142,7 @@ async def test_a_disconnected_reader_is_noticed_on_an_idle_watch(api_node: Any) 
             assert len(node.api.watches) == 1
             response.close()
         await no_watches(node)
-        assert not node.raft.changes._waiters
+        assert not node.changes._waiters
 
 
 async def test_an_event_source_resumes_after_compacted_revisions(api_node: Any) -> None:
@@ -154,7 +151,7 @@ async def test_an_event_source_resumes_after_compacted_revisions(api_node: Any) 
     async with api_node() as node:
         for number in range(4):
             await node.raft.write(Put(str(number), b"v"))
-        node.raft.changes.continue_after(3)
+        node.changes.continue_after(5)
         await node.raft.write(Put("kept", b"v"))
         status, document = await node.ask("GET", "/v1/watch", headers={"Last-Event-ID": "1"})
         assert (status, document["error"]["code"]) == (410, "COMPACTED")
@@ -173,13 +170,13 @@ async def test_an_event_source_reconnects_after_a_restart_but_not_after_a_bad_re
     async with api_node() as node:
         async with node.http.get(f"{node.url}/v1/watch?from_revision=x", headers=accepts) as response:
             assert response.status == 400
-        node.raft.changes.close()
+        node.changes.close()
         async with node.http.get(f"{node.url}/v1/watch", headers=accepts) as response:
             assert (response.status, (await some(response, 1))[0][1]["code"]) == (200, "STOPPED")
 
 
-async def test_another_machine_has_no_keys_to_watch(api_node: Any, fake_raft: Any) -> None:
-    async with api_node(fake_raft(machine="echo/1")) as node:
+async def test_another_machine_has_no_keys_to_watch(api_node: Any) -> None:
+    async with api_node(machine="echo") as node:
         status, document = await node.ask("GET", "/v1/watch")
         assert (status, document["error"]["code"]) == (404, "NOT_FOUND")
 
@@ -188,7 +185,7 @@ async def test_a_list_returns_the_revision_from_which_a_watch_can_continue(api_n
     async with api_node() as node:
         await node.raft.write(Put("a", b""))
         _, document = await node.ask("GET", "/v1/kv?prefix=")
-        assert document["data"]["revision"] == 1
+        assert document["data"]["revision"] == 2
 
 
 # --- The client -----------------------------------------------------------------------------------------------------
@@ -200,51 +197,45 @@ async def next_of(stream: AsyncIterator[KvEvent]) -> KvEvent:
 
 
 @pytest.mark.slow
-async def test_the_client_resumes_at_another_node_after_its_last_revision(api_node: Any, fake_raft: Any) -> None:
-    one, two = fake_raft("n1"), fake_raft("n2")
-    for number in range(6):
-        await one.write(Put(str(number), b"v"))
-        await two.write(Put(str(number), b"v"))
+async def test_the_client_resumes_at_another_node_after_its_last_revision(api_node: Any) -> None:
     async with (
-        api_node(one) as first,
-        api_node(two) as second,
+        api_node() as first,
+        api_node(node_id="n2") as second,
         HttpClusterClient([first.url, second.url]) as client,
     ):
-        async with aclosing(client.watch(from_revision=3)) as stream:
+        for node in first, second:
+            await node.raft.write_many([Put(str(number), b"v") for number in range(6)])
+        async with aclosing(client.watch(from_revision=4)) as stream:
             seen = [(await next_of(stream)).revision for _ in range(3)]
-            one.changes.close()
+            first.changes.close()
             await first.server.close()
             seen.append((await next_of(stream)).revision)
-            await two.write(Delete("0"))
+            await second.raft.write(Delete("0"))
             last = await next_of(stream)
-        assert seen == [3, 4, 5, 6]
-        assert last == KvEvent(key="0", value=None, revision=7, previous_revision=1)
+        assert seen == [4, 5, 6, 7]
+        assert last == KvEvent(key="0", value=None, revision=8, previous_revision=2)
 
 
-async def test_the_client_switches_from_a_compacted_node_to_one_with_the_revision(
-    api_node: Any, fake_raft: Any
-) -> None:
-    one, two = fake_raft("n1"), fake_raft("n2")
-    for number in range(4):
-        await one.write(Put(str(number), b"v"))
-        await two.write(Put(str(number), b"v"))
-    one.changes.continue_after(4)
+async def test_the_client_switches_from_a_compacted_node_to_one_with_the_revision(api_node: Any) -> None:
     async with (
-        api_node(one) as first,
-        api_node(two) as second,
+        api_node() as first,
+        api_node(node_id="n2") as second,
         HttpClusterClient([first.url, second.url]) as client,
     ):
-        async with aclosing(client.watch(from_revision=1)) as stream:
-            assert (await next_of(stream)).revision == 1
-        two.changes.continue_after(3)
+        for node in first, second:
+            await node.raft.write_many([Put(str(number), b"v") for number in range(4)])
+        first.changes.continue_after(5)
+        async with aclosing(client.watch(from_revision=2)) as stream:
+            assert (await next_of(stream)).revision == 2
+        second.changes.continue_after(4)
         with pytest.raises(Compacted) as caught:
-            await next_of(client.watch(from_revision=1))
-        assert caught.value.oldest == 4
+            await next_of(client.watch(from_revision=2))
+        assert caught.value.oldest == 5
 
 
 @pytest.mark.slow
-async def test_the_client_raises_errors_that_every_node_would_give(api_node: Any, fake_raft: Any) -> None:
-    async with api_node(fake_raft(machine="echo/1")) as node, HttpClusterClient([node.url]) as client:
+async def test_the_client_raises_errors_that_every_node_would_give(api_node: Any) -> None:
+    async with api_node(machine="echo") as node, HttpClusterClient([node.url]) as client:
         with pytest.raises(NotFound):
             await next_of(client.watch())
     async with HttpClusterClient(free_urls(1), timeout=0.3) as client:

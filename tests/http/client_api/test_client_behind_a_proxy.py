@@ -96,7 +96,7 @@ async def test_writes_fall_back_to_post_without_a_websocket(api_node: Any, statu
                 not isinstance(done, Exception)
                 for done in await client.write_many([Put(f"m{n}", b"v") for n in range(20)])
             )
-        assert len(node.raft.written) == 23, "each once"
+        assert len(node.written) == 23, "each once"
         assert between.seen.count("GET /v1/ws") == 1, "it is not asked before every write"
         assert between.seen.count("POST /v1/write") == 23
         assert between.seen.count("POST /v1/read") == 20
@@ -134,7 +134,7 @@ async def test_a_silent_node_counts_as_unreachable_and_is_retried(
         async with Client([between.url], discover=False, timeout=0.5) as client:
             with pytest.raises(Unreachable):
                 await client.kv_put("a", b"1")
-            assert not node.raft.written
+            assert not node.written
 
 
 @pytest.mark.parametrize(("status", "pause"), [(400, "UPGRADE_RETRY_SECONDS"), (502, "RECONNECT_SECONDS")])
@@ -152,7 +152,7 @@ async def test_a_lost_response_behind_a_proxy_is_an_unknown_outcome(api_node: An
         between.breaks = True
         with pytest.raises(OutcomeUnknown):
             await client.kv_put("b", b"2")
-        assert len(node.raft.written) == 2
+        assert len(node.written) == 2
 
 
 @pytest.mark.real_io
@@ -197,4 +197,4 @@ async def test_a_node_that_redirects_the_websocket_is_not_followed(api_node: Any
         async with Client([between.url], discover=False, timeout=1) as client:
             with pytest.raises(Unreachable, match="redirect"):
                 await client.kv_put("a", b"1")
-        assert elsewhere.raft.written == []
+        assert elsewhere.written == []

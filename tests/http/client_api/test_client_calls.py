@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 import raftkit_http
 from raftkit_core.admin.client import ClusterClient
@@ -54,22 +55,22 @@ def test_an_error_has_its_http_status() -> None:
 
 async def test_keys_are_written_read_and_deleted(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url]) as client:
-        assert await client.kv_put("a", b"\xff") == WriteResult(revision=1)
-        assert await client.kv_get("a") == KeyValue(key="a", value=b"\xff", revision=1)
+        assert await client.kv_put("a", b"\xff") == WriteResult(revision=2)
+        assert await client.kv_get("a") == KeyValue(key="a", value=b"\xff", revision=2)
         assert await client.kv_get("b") is None
-        assert await client.kv_cas("a", b"\xff", b"2") == WriteResult(revision=2, previous_revision=1)
-        assert await client.kv_cas("b", None, b"") == WriteResult(revision=3)
-        assert (await client.kv_delete("b", if_revision=3)).previous_revision == 3
+        assert await client.kv_cas("a", b"\xff", b"2") == WriteResult(revision=3, previous_revision=2)
+        assert await client.kv_cas("b", None, b"") == WriteResult(revision=4)
+        assert (await client.kv_delete("b", if_revision=4)).previous_revision == 4
         with pytest.raises(PreconditionFailed) as refused:
             await client.kv_put("a", b"3", if_revision=0)
         assert refused.value.outcome == "not_applied"
-    assert node.raft.data == {"a": KeyValue(key="a", value=b"2", revision=2)}
+    assert node.data == {"a": KeyValue(key="a", value=b"2", revision=3)}
 
 
 async def test_check_ready_sends_one_request(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url], timeout=60) as client:
         assert await client.check_ready(node.url) == "n1"
-        node.raft.leader = None
+    async with api_node(initialize=False) as node, HttpClusterClient([node.url], timeout=60) as client:
         with pytest.raises(QuorumNotEnough, match="knows no leader"):
             await asyncio.wait_for(client.check_ready(node.url), 30)
     async with HttpClusterClient([node.url]) as client:
@@ -96,15 +97,16 @@ async def test_a_key_the_machine_refuses_is_a_bad_command_and_enters_no_log(api_
             with pytest.raises(BadCommand) as refused:
                 await client.kv_put(key, b"v")
             assert refused.value.hint is not None
-    assert node.raft.written == []
+    assert node.written == []
 
 
 async def test_the_requested_consistency_reaches_the_node(api_node: Any) -> None:
-    async with api_node() as node, HttpClusterClient([node.url]) as client:
+    async with api_node(machine="plugin-kv") as node, HttpClusterClient([node.url]) as client:
+        reads = node.record("read")
         await client.kv_get("k", consistency="stale")
         await client.kv_list(consistency="lease")
-    assert node.raft.reads[0] == (Get("k"), ReadPolicy.STALE)
-    assert node.raft.reads[1][1] is ReadPolicy.LEASE
+    assert reads[0] == (Get("k"), ReadPolicy.STALE)
+    assert reads[1][1] is ReadPolicy.LEASE
 
 
 async def test_a_list_is_collected_from_pages(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,47 +121,53 @@ async def test_a_list_is_collected_from_pages(api_node: Any, monkeypatch: pytest
         assert await client.kv_list("q") == []
 
 
-async def test_write_accepts_json_data_kv_commands_and_encoded_bytes(api_node: Any, fake_raft: Any) -> None:
+async def test_write_accepts_json_data_kv_commands_and_encoded_bytes(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url]) as client:
-        assert (await client.write({"put": {"key": "k", "value": "v"}}))["revision"] == 1
-        assert (await client.write(Put("k", b"w")))["revision"] == 2
-        assert (await client.write(msgspec.msgpack.encode(Put("k", b"x"))))["revision"] == 3
+        assert (await client.write({"put": {"key": "k", "value": "v"}}))["revision"] == 2
+        assert (await client.write(Put("k", b"w")))["revision"] == 3
+        assert (await client.write(msgspec.msgpack.encode(Put("k", b"x"))))["revision"] == 4
         with pytest.raises(BadRequest):
             await client.write({"frob": 1})
         with pytest.raises(BadCommand):
             await client.write({"put": object()})
-    async with api_node(fake_raft(machine="counter/1")) as node, HttpClusterClient([node.url]) as client:
+    async with api_node(machine="echo") as node, HttpClusterClient([node.url]) as client:
         assert await client.write({"add": [1, None, "x"]}) == {"echo": {"add": [1, None, "x"]}}
 
 
-async def test_status_identifies_the_node(api_node: Any, fake_raft: Any) -> None:
-    async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url]) as client:
+async def test_status_identifies_the_node(api_node: Any) -> None:
+    async with api_node() as one, api_node(node_id="n2") as two, HttpClusterClient([one.url]) as client:
         assert (await client.status()).id == "n1"
-        assert (await client.status(digest=True)).digest == "d1"
+        assert (await client.status(digest=True)).digest == (await one.raft.status(digest=True)).digest is not None
         assert (await client.status_of(two.url)).id == "n2"
         assert (await client.status()).id == "n1", "status_of is no change of heart"
 
 
 async def test_the_client_adds_changes_removes_and_moves_members(api_node: Any) -> None:
     members = {"n1": Node("http://127.0.0.1:1", tags={"zone": "a"}), "n2": Node("http://127.0.0.1:2")}
-    async with api_node() as node, HttpClusterClient([node.url]) as client:
+    async with api_node(initialize=False) as node, HttpClusterClient([node.url]) as client:
+        for node_id in "n2", "n3":
+            await node.cluster.start(node_id)
+        operations = node.record("call")
+        snapshots = node.record("trigger")
         await client.initialize(members)
-        assert node.raft.membership.nodes == members
+        assert {name: replace(each, store_id=None) for name, each in node.members.items()} == members
         added = await client.add_learner("n3", Node("http://127.0.0.1:3", client="http://127.0.0.1:4"), blocking=False)
         assert [(member.id, member.voter) for member in added.members] == [("n1", True), ("n2", True), ("n3", False)]
         changed = await client.change_membership(["n1", "n3"], retain=True, force=True)
         assert [member.id for member in changed.members if member.voter] == ["n1", "n3"]
-        assert (changed.log_index, node.raft.operations[-1].retain, node.raft.operations[-1].force) == (2, True, True)
+        assert (changed.log_index, operations[-1].retain, operations[-1].force) == (4, True, True)
         removed = await client.remove_nodes(["n2"])
         assert [member.id for member in removed.members] == ["n1", "n3"]
-        moved = await client.move_member("n1", Node("http://127.0.0.1:9"), address=node.url)
-        assert moved.members[0].node == Node("http://127.0.0.1:9", tags={"zone": "a"}), "what is not given stays"
+        moved = await client.move_member("n1", Node("http://127.0.0.1:11"), address=node.url)
+        assert moved.members[0].node == Node("http://127.0.0.1:11", store_id=node.raft.store_id, tags={"zone": "a"}), (
+            "what is not given stays"
+        )
         with pytest.raises(NotFound):
             await client.move_member("n9", Node("http://127.0.0.1:9"))
         assert await client.transfer_leader("n3") == "n3"
         await client.trigger_snapshot()
         await client.trigger_snapshot(node.url)
-    assert node.raft.snapshots == 2
+    assert len(snapshots) == 2
 
 
 async def test_endpoints_are_accepted_with_and_without_a_scheme(api_node: Any) -> None:

@@ -94,7 +94,7 @@ async def test_a_write_that_crosses_the_shutdown_of_a_node_goes_to_the_next(api_
         monkeypatch.undo()
         await first.api.close()
         await writing
-        assert (list(first.raft.data), list(second.raft.data)) == (["before"], ["crossing"])
+        assert (list(first.data), list(second.data)) == (["before"], ["crossing"])
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
@@ -115,6 +115,7 @@ async def test_a_write_that_a_stopping_node_has_not_answered_is_not_repeated(
             await asyncio.Event().wait()
 
         await client.kv_put("before", b"v")
+        first.api.node.write_at_once = lambda *_: None  # so that the write gets a task
         monkeypatch.setattr(FrameServer, "_respond", apply_and_hang)
         writing = asyncio.create_task(client.kv_put("applied", b"v"))
         await done.wait()
@@ -123,4 +124,4 @@ async def test_a_write_that_a_stopping_node_has_not_answered_is_not_repeated(
         await first.api.close()
         with pytest.raises(OutcomeUnknown):
             await writing
-        assert (list(first.raft.data), list(second.raft.data)) == (["applied", "before"], [])
+        assert (list(first.data), list(second.data)) == (["applied", "before"], [])

@@ -7,6 +7,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -16,7 +17,7 @@ from started_tasks import started_tasks
 
 from raftkit_core import Node, open_raft
 from raftkit_core.admin.tokens import new_token
-from raftkit_core.errors import AccessDenied, ConfigError, OutcomeUnknown, Overloaded, PreconditionFailed
+from raftkit_core.errors import AccessDenied, ConfigError, OutcomeUnknown, PreconditionFailed
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.kv import Put
 from raftkit_core.types.security import Security
@@ -166,7 +167,7 @@ async def test_threads_share_a_few_sockets_and_get_their_own_answers(api_node, h
         assert not hops
         with ThreadPoolExecutor(12) as pool:
             assert await asyncio.to_thread(list, pool.map(work, range(120))) == list(range(120))
-        assert len(node.raft.written) == 121
+        assert len(node.written) == 121
         with pytest.raises(PreconditionFailed):
             await asyncio.to_thread(client.kv_put, "k7", b"", if_revision=0)
         opened = sockets_of(client)
@@ -176,14 +177,15 @@ async def test_threads_share_a_few_sockets_and_get_their_own_answers(api_node, h
 async def test_a_blocking_write_is_repeated_only_if_it_had_no_effect(api_node):
     async with api_node() as first, api_node() as second, proxy(second.url) as front:
         async with warm_client(first.url, front.url) as client:
-            first.raft.failure = Overloaded("it is busy")
+            first.api.requests.count += first.api.limits.max_requests  # it is overloaded
             await asyncio.to_thread(client.kv_put, "refused", b"v")
             for _ in range(3):
                 await asyncio.to_thread(client.kv_get, "k")
-            first.raft.failure, front.swallow_answers = None, True
+            first.api.requests.count -= first.api.limits.max_requests
+            front.swallow_answers = True
             with pytest.raises(OutcomeUnknown):
                 await asyncio.to_thread(client.kv_put, "lost", b"v")
-        assert (first.raft.written, second.raft.written) == ([], [Put("refused", b"v"), Put("lost", b"v")])
+        assert (first.written, second.written) == ([], [Put("refused", b"v"), Put("lost", b"v")])
 
 
 @pytest.mark.parametrize("is_crossing", [False, True])
@@ -197,14 +199,14 @@ async def test_a_blocking_write_goes_to_the_next_node_if_one_stops(api_node, mon
             monkeypatch.undo()
         await first.server.close()
         await (writing if is_crossing else asyncio.to_thread(client.kv_put, "k", b"v"))
-        assert (first.raft.written, second.raft.written) == ([], [Put("k", b"v")])
+        assert (first.written, second.written) == ([], [Put("k", b"v")])
 
 
 async def test_closing_ends_a_call_in_another_thread(api_node):
     async with api_node() as node, warm_client(node.url, timeout=600) as client:
-        node.raft.hold, node.raft.arrived = asyncio.Event(), asyncio.Event()
+        node.log.hold = asyncio.Event()
         writing = asyncio.create_task(asyncio.to_thread(client.kv_put, "k", b"v"))
-        await node.raft.arrived.wait()
+        await node.log.arrived.wait()
         [used] = sockets_of(client)
         await asyncio.to_thread(client.close)
         with pytest.raises(OutcomeUnknown, match="the connection broke"):
@@ -212,7 +214,7 @@ async def test_closing_ends_a_call_in_another_thread(api_node):
         assert used.fileno() == -1
         with pytest.raises(ConfigError):
             client.kv_put("k", b"v")
-        node.raft.hold.set()
+        node.log.hold.set()
 
 
 @pytest.mark.skipif(not hasattr(signal, "pthread_kill"), reason="needs signals")
@@ -222,26 +224,27 @@ def test_the_answer_to_an_interrupted_call_does_not_reach_the_next(api_node, int
         raise interruption("from the handler")
 
     async def signal_on_arrival():
-        node.raft.hold, node.raft.arrived = asyncio.Event(), asyncio.Event()
+        arrived, hold = node.hold_reads()
 
         async def wait():
-            await node.raft.arrived.wait()
+            await arrived.wait()
             signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
-        return asyncio.create_task(wait())
+        return asyncio.create_task(wait()), hold
 
-    with nodes_in_a_thread(api_node) as (node, thread), SyncClient([node.url], discover=False, timeout=30) as client:
+    served = nodes_in_a_thread(partial(api_node, machine="plugin-kv"))
+    with served as (node, thread), SyncClient([node.url], discover=False, timeout=30) as client:
         for key in "ab":
             client.kv_put(key, key.encode())
         warm_up(client)
         former = signal.signal(signal.SIGUSR1, interrupt)
         try:
-            _signalling = thread.run(signal_on_arrival())
+            _signalling, hold = thread.run(signal_on_arrival())
             with pytest.raises(interruption, match="from the handler"):
                 client.kv_get("a")
         finally:
             signal.signal(signal.SIGUSR1, former)
-        thread.call_soon(node.raft.hold.set)
+        thread.call_soon(hold.set)
         assert client.kv_get("b").value == b"b"
 
 

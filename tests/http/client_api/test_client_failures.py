@@ -26,7 +26,7 @@ from raftkit_core.errors import (
     Unreachable,
 )
 from raftkit_core.testing.ports import free_urls
-from raftkit_core.types.membership import Membership, Node
+from raftkit_core.types.membership import Node
 from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.client.endpoints import Endpoints
 
@@ -125,21 +125,20 @@ async def test_a_dead_endpoint_is_passed_over_and_the_one_that_answered_is_remem
         asked = len(broken.requests)
         await client.kv_put("k", b"2")
         assert len(broken.requests) == asked
-    assert len(node.raft.written) == 2
+    assert len(node.written) == 2
 
 
-async def test_members_learned_from_an_answer_are_asked_when_the_first_node_is_gone(
-    api_node: Any, fake_raft: Any
-) -> None:
-    async with api_node(fake_raft("n2")) as two, api_node() as one:
-        nodes = {"n1": Node(one.url), "n2": Node("http://127.0.0.1:1", client=two.url), "n3": Node("memory:x")}
-        one.raft.membership = Membership.of([nodes], nodes)
+async def test_members_learned_from_an_answer_are_asked_when_the_first_node_is_gone(api_node: Any) -> None:
+    async with api_node(node_id="n2") as two, api_node() as one:
+        for node_id, client_address in ("n2", two.url), ("n3", None):
+            await one.cluster.start(node_id)
+            await one.raft.add_learner(node_id, Node(one.cluster.address(node_id).peer, client_address))
         async with HttpClusterClient([one.url]) as client:
             await client.kv_put("k", b"1")
             await one.server.close()
             await client.kv_put("k", b"2")
             assert (await client.status()).id == "n2"
-    assert [len(one.raft.written), len(two.raft.written)] == [1, 1]
+    assert [len(one.written), len(two.written)] == [1, 1]
 
 
 async def test_a_lost_answer_to_a_change_is_an_unknown_outcome_and_nobody_else_is_asked(api_node: Any) -> None:
@@ -149,7 +148,7 @@ async def test_a_lost_answer_to_a_change_is_an_unknown_outcome_and_nobody_else_i
         assert unknown.value.outcome == "unknown"
         assert unknown.value.hint is not None
         assert broken.requests == ["GET /v1/members", "POST /v1/write"], "sent once"
-        assert node.raft.written == []
+        assert node.written == []
 
 
 @pytest.mark.parametrize("changes", ["initialize", "add_learner", "change_membership", "remove_nodes", "transfer"])
@@ -190,7 +189,7 @@ async def test_a_silent_node_is_detected_before_a_change_is_sent(
     monkeypatch.setattr("raftkit_http.client.retry.ENDPOINT_PROBE_SECONDS", 0.05)
     async with silent() as stopped, api_node() as node, HttpClusterClient([stopped, node.url]) as client:
         await client.kv_put("k", b"v")
-    assert len(node.raft.written) == 1
+    assert len(node.written) == 1
 
 
 @pytest.mark.slow
@@ -207,10 +206,10 @@ async def test_a_silent_node_does_not_use_up_a_read_s_timeout(api_node: Any) -> 
 async def test_a_change_that_times_out_has_an_unknown_outcome(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url], timeout=0.3) as client:
         await client.status()
-        node.raft.hold = asyncio.Event()
+        node.log.hold = asyncio.Event()
         with pytest.raises(OutcomeUnknown):
             await client.kv_put("k", b"v")
-        node.raft.hold.set()
+        node.log.hold.set()
 
 
 @pytest.mark.slow
@@ -226,18 +225,21 @@ async def test_a_change_that_times_out_has_an_unknown_outcome(api_node: Any) -> 
 )
 async def test_a_retryable_refusal_is_retried_and_applied_once(api_node: Any, error: RaftError) -> None:
     async with api_node() as node, HttpClusterClient([node.url]) as client:
-        node.raft.failure = error
-        writing = asyncio.create_task(client.kv_put("k", b"v"))
-        await asyncio.wait_for(node.raft.arrived.wait(), 60)
-        node.raft.failure = None
-        await writing
-        assert [len(node.raft.written), node.raft.data["k"].revision] == [1, 1]
+
+        def refuse_once(*_: Any, **__: Any) -> None:
+            del node.raft.write
+            raise error
+
+        node.raft.write = refuse_once
+        await client.kv_put("k", b"v")
+        assert "write" not in vars(node.raft), "it was refused"
+        assert [len(node.written), node.data["k"].revision] == [1, 2]
 
 
 @pytest.mark.slow
 async def test_a_persistent_refusal_is_raised_unchanged_at_the_deadline(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url], timeout=0.3) as client:
-        node.raft.failure = QuorumNotEnough("1 of 3 voters reachable", hint="raftkit local restart n1")
+        node.fail("write", QuorumNotEnough("1 of 3 voters reachable", hint="raftkit local restart n1"))
         with pytest.raises(QuorumNotEnough, match="1 of 3") as refused:
             await client.kv_put("k", b"v")
         assert (refused.value.outcome, refused.value.hint) == ("not_applied", "raftkit local restart n1")
@@ -247,50 +249,55 @@ async def test_a_persistent_refusal_is_raised_unchanged_at_the_deadline(api_node
 async def test_a_slowly_refused_write_is_not_retried_near_its_deadline(api_node: Any) -> None:
     """The deadline would cut off the second attempt, which would turn a definite refusal into an unknown outcome."""
     async with api_node() as node, HttpClusterClient([node.url], timeout=1.0) as client:
-        node.raft.failure = QuorumNotEnough("1 of 3 voters reachable")
-        node.raft.pause_s = 0.6
+
+        async def refuse_slowly(*_: Any, **__: Any) -> None:
+            await asyncio.sleep(0.6)
+            raise QuorumNotEnough("1 of 3 voters reachable")
+
+        node.raft.write = refuse_slowly
         with pytest.raises(QuorumNotEnough):
             await client.kv_put("k", b"v")
 
 
-async def test_a_permanent_refusal_is_raised_at_once(api_node: Any, fake_raft: Any) -> None:
-    async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url, two.url]) as client:
-        one.raft.failure = BadCommand("too large")
+async def test_a_permanent_refusal_is_raised_at_once(api_node: Any) -> None:
+    async with api_node() as one, api_node(node_id="n2") as two, HttpClusterClient([one.url, two.url]) as client:
+        one.fail("write", BadCommand("too large"))
         with pytest.raises(BadCommand):
             await client.kv_put("k", b"v")
-        assert two.raft.written == []
+        assert two.written == []
 
 
-async def test_an_error_with_an_unknown_outcome_is_never_retried(api_node: Any, fake_raft: Any) -> None:
-    async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url, two.url]) as client:
-        one.raft.failure = StorageFull("no space left")
+async def test_an_error_with_an_unknown_outcome_is_never_retried(api_node: Any) -> None:
+    async with api_node() as one, api_node(node_id="n2") as two, HttpClusterClient([one.url, two.url]) as client:
+        for method in "write", "read":
+            one.fail(method, StorageFull("no space left"))
         with pytest.raises(OutcomeUnknown, match="STORAGE_FULL"):
             await client.kv_put("k", b"v")
-        assert two.raft.written == []
+        assert two.written == []
         assert await client.kv_get("k") is None, "a read goes on to the next node"
 
 
-async def test_clients_of_a_stopping_node_fail_over(api_node: Any, fake_raft: Any) -> None:
-    async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url, two.url]) as client:
+async def test_clients_of_a_stopping_node_fail_over(api_node: Any) -> None:
+    async with api_node() as one, api_node(node_id="n2") as two, HttpClusterClient([one.url, two.url]) as client:
         await client.kv_put("k", b"1")
         await one.api.close()
         await client.kv_put("k", b"2")
-    assert [len(one.raft.written), len(two.raft.written)] == [1, 1]
+    assert [len(one.written), len(two.written)] == [1, 1]
 
 
-async def test_a_node_that_must_rejoin_is_passed_over(api_node: Any, fake_raft: Any) -> None:
+async def test_a_node_that_must_rejoin_is_passed_over(api_node: Any) -> None:
     """This matters also for the membership change that lets the node rejoin: it must go to another node."""
-    async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url, two.url]) as client:
-        one.raft.failure = NeedsRejoin("n1 has another store")
+    async with api_node() as one, api_node(node_id="n2") as two, HttpClusterClient([one.url, two.url]) as client:
+        one.fail("write", NeedsRejoin("n1 has another store"))
         await client.kv_put("k", b"v")
-        assert len(two.raft.written) == 1
+        assert len(two.written) == 1
 
 
-async def test_the_leader_a_node_names_is_asked_next(api_node: Any, fake_raft: Any) -> None:
-    async with api_node() as one, api_node(fake_raft("n2")) as two, HttpClusterClient([one.url]) as client:
-        one.raft.failure = ForwardToLeader("n2 leads", leader="n2", leader_node=Node(two.url))
+async def test_the_leader_a_node_names_is_asked_next(api_node: Any) -> None:
+    async with api_node() as one, api_node(node_id="n2") as two, HttpClusterClient([one.url]) as client:
+        one.fail("write", ForwardToLeader("n2 leads", leader="n2", leader_node=Node(two.url)))
         await client.kv_put("k", b"v")
-        assert len(two.raft.written) == 1
+        assert len(two.written) == 1
 
 
 @pytest.mark.slow
@@ -349,10 +356,9 @@ async def test_asking_one_node_asks_only_that_one(api_node: Any) -> None:
 
 
 @pytest.mark.slow
-async def test_status_comes_from_an_endpoint_that_belongs_to_a_cluster(api_node: Any, fake_raft: Any) -> None:
+async def test_status_comes_from_an_endpoint_that_belongs_to_a_cluster(api_node: Any) -> None:
     """The first endpoint has lost its data and reports no cluster. Its status would suggest initializing a new one."""
-    async with api_node(fake_raft("n2")) as two, api_node() as wiped, silent() as stopped:
-        wiped.raft.membership = Membership.of([], {})
+    async with api_node(node_id="n2") as two, api_node(initialize=False) as wiped, silent() as stopped:
         async with HttpClusterClient([wiped.url]) as client:
             assert (await client.status()).members == []
         async with HttpClusterClient([wiped.url, dead_url(), two.url], timeout=3) as client:
@@ -360,7 +366,7 @@ async def test_status_comes_from_an_endpoint_that_belongs_to_a_cluster(api_node:
             await client.kv_put("k", b"1")
         async with HttpClusterClient([wiped.url, stopped], timeout=0.2) as client:
             assert (await client.status()).id == "n1"
-    assert [len(wiped.raft.written), len(two.raft.written)] == [0, 1]
+    assert [len(wiped.written), len(two.written)] == [0, 1]
 
 
 GARBAGE: list[tuple[str, bytes]] = [
@@ -391,7 +397,7 @@ async def test_after_an_invalid_answer_the_next_node_is_asked(api_node: Any, wha
             with pytest.raises(Unreachable):
                 await client.status()
     assert all(request.startswith("GET /v1/") for request in liar.requests)
-    assert len(node.raft.written) == 1
+    assert len(node.written) == 1
 
 
 @pytest.mark.slow
@@ -444,15 +450,15 @@ async def test_proxies_of_the_environment_are_not_used(api_node: Any, monkeypatc
 
 
 @pytest.mark.slow
-async def test_many_calls_at_once_are_each_applied_once(api_node: Any, fake_raft: Any) -> None:
+async def test_many_calls_at_once_are_each_applied_once(api_node: Any) -> None:
     async with (
         api_node() as one,
-        api_node(fake_raft("n2")) as two,
+        api_node(node_id="n2") as two,
         HttpClusterClient([one.url, dead_url(), two.url], timeout=30) as client,
     ):
         await asyncio.gather(*(client.kv_put(f"k{number}", b"v") for number in range(150)))
-    assert len(one.raft.written) + len(two.raft.written) == 150
-    assert len(one.raft.data) + len(two.raft.data) == 150
+    assert len(one.written) + len(two.written) == 150
+    assert len(one.data) + len(two.data) == 150
 
 
 @pytest.mark.slow
@@ -465,7 +471,7 @@ async def test_an_oversized_value_is_refused_as_too_large_and_not_as_an_unknown_
             await client.kv_put("k", b"x" * size)
         assert refused.value.outcome == "not_applied"
         await client.kv_put("k", b"v")
-    assert len(node.raft.written) == 1
+    assert len(node.written) == 1
 
 
 @pytest.mark.slow

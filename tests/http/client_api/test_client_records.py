@@ -154,7 +154,7 @@ async def test_a_range_is_never_cut_short_in_silence_and_large_results_arrive(tm
 async def test_an_unclear_request_is_refused(api_node, path: str, body: dict, message: str) -> None:
     async with api_node() as node:
         status, answer = await node.ask("POST", path, json=body)
-        assert (status, node.raft.written) == (400, [])
+        assert (status, node.written) == (400, [])
         assert message in answer["error"]["message"]
 
 

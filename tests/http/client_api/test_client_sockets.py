@@ -98,7 +98,7 @@ async def test_an_idle_socket_is_closed_and_the_next_write_opens_another(
 ) -> None:
     monkeypatch.setattr(pipeline, "PIPELINE_IDLE_SECONDS", 0.01)
     async with api_node() as node, Client([node.url]) as client:
-        for revision in (1, 2):
+        for revision in (2, 3):
             assert (await client.kv_put("k", b"v")).revision == revision
             closed, _ = await asyncio.wait([connection_of(client).task], timeout=10)
             assert closed
@@ -111,7 +111,7 @@ async def test_a_socket_that_waits_for_an_answer_is_not_idle(api_node: Any, monk
         await asyncio.sleep(1.5 * pipeline.PIPELINE_TICK_SECONDS)
         front.frozen.clear()
         asyncio.get_running_loop().call_later(0.4, front.frozen.set)
-        assert (await client.kv_put("k", b"v")).revision == 2
+        assert (await client.kv_put("k", b"v")).revision == 3
 
 
 @pytest.mark.real_io

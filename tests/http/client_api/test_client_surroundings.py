@@ -116,7 +116,7 @@ async def test_calls_from_another_event_loop_are_refused_and_disturb_nothing(tmp
 @pytest.mark.slow
 async def test_a_read_that_a_stop_cuts_off_has_no_unknown_outcome(api_node):
     async with api_node() as node, Client([node.url], timeout=0.3) as client:
-        node.raft.failure = Stopped("n1 was shut down")
+        await node.raft.shutdown()
         with pytest.raises((Stopped, Unreachable)) as raised:
             await client.kv_list()
         assert raised.value.outcome == "not_applied"
