@@ -16,7 +16,6 @@ from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.metrics import Wait
 from raftkit_core.services.members.changes import MEMBERSHIP_TIMEOUT, after_first_step, checked_node
 from raftkit_core.services.members.checks import CoreView
-from raftkit_core.system.levels import first_payloads
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId, RequestId
 from raftkit_core.types.membership import Membership, Node
 from raftkit_core.types.messages import HelloResponse
@@ -107,8 +106,7 @@ class Bootstrap:
     def _begin_cluster(
         self, engine: Engine, membership: Membership, levels: dict[str, int], request_id: RequestId, now: float
     ) -> None:
-        payloads = [] if levels else first_payloads(self._core.worker.machine)
-        begun = engine.handle_initialize(membership, now, payloads, levels)
+        begun = engine.handle_initialize(membership, now, levels)
         self._core.waiting.respond(request_id, begun)
 
     def _check_pristine(self, engine: Engine) -> None:
