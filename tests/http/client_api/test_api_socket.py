@@ -16,7 +16,7 @@ from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.types.kv import Put
 from raftkit_http.api.middleware import ApiLimits
-from raftkit_http.routes import frames as socket_module
+from raftkit_http.routes import frame_server
 from raftkit_http.routes.websocket import SocketConnection
 
 pack = msgspec.msgpack.encode
@@ -145,7 +145,7 @@ async def test_requests_beyond_a_full_window_are_refused_with_a_definite_outcome
 ) -> None:
     limits = {"max_socket_waiting": 3} if bound == "max_socket_waiting" else {}
     if not limits:
-        monkeypatch.setattr(socket_module, "SOCKET_WINDOW_BYTES", 3 * len(put(0)))
+        monkeypatch.setattr(frame_server, "SOCKET_WINDOW_BYTES", 3 * len(put(0)))
     async with full_window(api_node, **limits) as (node, socket):
         for number in (5, 6):
             await socket.send_bytes(put(number))

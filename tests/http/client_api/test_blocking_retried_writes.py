@@ -22,7 +22,7 @@ from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import SyncClient
 from raftkit_http.client.retried_writes import _OwnSession
 from raftkit_http.client.thread_sockets import ThreadSocket
-from raftkit_http.routes.frames import FrameServer
+from raftkit_http.routes.frame_server import FrameServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 

@@ -15,7 +15,7 @@ from raftkit_http import Client
 from raftkit_http.api.middleware import ApiLimits
 from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.client.exchange import Connections, Outgoing, exchange
-from raftkit_http.routes.frames import FrameServer
+from raftkit_http.routes.frame_server import FrameServer
 
 pytestmark = pytest.mark.slow
 

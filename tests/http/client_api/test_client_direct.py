@@ -28,7 +28,7 @@ from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.known_cluster import KnownCluster
 from raftkit_http.client.links import DirectLink, WebSocketLink
 from raftkit_http.routes import websocket
-from raftkit_http.routes.frames import FrameServer
+from raftkit_http.routes.frame_server import FrameServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 

@@ -10,7 +10,7 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.services.leases.service import LeaseService
 from raftkit_http import Client
 from raftkit_http.client import transport
-from raftkit_http.routes import framed_pages, frames
+from raftkit_http.routes import frame_server, framed_pages
 from raftkit_http.routes.framed_leases import LeaseCalls
 from raftkit_http.routes.framed_pages import Pages
 
@@ -82,7 +82,7 @@ async def test_keep_alives_pass_the_queries_that_wait_in_their_client(monkeypatc
         await client.lease_keep_alive(lease)
         for _ in range(3):
             await client.kv_range("key")
-        monkeypatch.setattr(frames, "confirm_position", lagging)
+        monkeypatch.setattr(frame_server, "confirm_position", lagging)
         ranges = asyncio.gather(*(client.kv_range("key") for _ in range(8)))
         await asyncio.sleep(0.1)
         try:

@@ -55,7 +55,7 @@ async def served(**options):
 
 @pytest.fixture
 def small_limit(monkeypatch):
-    for module in "client.exchange", "client.links", "client.watch", "routes.frames":
+    for module in "client.exchange", "client.links", "client.watch", "routes.frame_server":
         monkeypatch.setattr(f"raftkit_http.{module}.MAX_ANSWER_BYTES", 100_000)
 
 

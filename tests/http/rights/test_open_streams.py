@@ -15,7 +15,7 @@ from raftkit_core.admin.tokens import begin_rotation, end_rotation, revoke_token
 from raftkit_core.node.server_access import NodeAccess
 from raftkit_http import Client
 from raftkit_http.etcd.routes import etcd_routes
-from raftkit_http.routes import frames
+from raftkit_http.routes import frame_server
 from raftkit_http.routes.table import served_routes
 
 pytestmark = pytest.mark.slow
@@ -64,7 +64,7 @@ async def test_a_stream_is_audited_at_once_and_ends_with_its_token(path, tmp_pat
 
 
 async def test_only_the_idle_connections_of_a_revoked_token_are_closed(tmp_path, monkeypatch):
-    monkeypatch.setattr(frames, "TOKEN_CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(frame_server, "TOKEN_CHECK_SECONDS", 0.02)
     async with (
         guarded_node(Tokens(tmp_path)) as node,
         node.http.ws_connect(node.url + "/v1/ws", headers=node.headers("read")) as other,
@@ -90,7 +90,7 @@ async def test_a_long_poll_tells_a_revoked_token_nothing(tmp_path):
 
 
 async def test_a_waiter_gets_its_lock_through_a_new_secret(tmp_path, monkeypatch):
-    monkeypatch.setattr(frames, "TOKEN_CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(frame_server, "TOKEN_CHECK_SECONDS", 0.02)
     file = tmp_path / "secret"
     async with guarded_node(tokens := Tokens(tmp_path)) as node:
         write_private(file, tokens["write"])

@@ -7,7 +7,7 @@ import pytest
 from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.replicated.machine import machine_maker
 from raftkit_http import Client
-from raftkit_http.routes import direct, frames, websocket
+from raftkit_http.routes import direct, frame_server, websocket
 from suites.client_simulation.machines import Workshop
 from suites.client_simulation.test_client_guarantees import simulate
 
@@ -85,7 +85,7 @@ def test_a_lone_query_at_the_leader_needs_no_task(monkeypatch, consistency):
         async with CountingClient([leader.url], discover=False) as client:
             workshop = Workshop(client, consistency=consistency)
             await client.warm_up(workshop.length)
-            monkeypatch.setattr(frames.FrameServer, "_queries", None)
+            monkeypatch.setattr(frame_server.FrameServer, "_queries", None)
             for total in range(1, 4):
                 await workshop.append("entry")
                 assert await workshop.length() == total
@@ -145,6 +145,6 @@ def test_a_node_that_refuses_queries_in_frames_is_seldom_asked_again(monkeypatch
             assert client.posts == 50
             assert 1 <= len(refused) <= 5
 
-    for module in frames, direct:
+    for module in frame_server, direct:
         monkeypatch.setattr(module, "has_queries", lambda frame: refused.add(frame.id))
     simulate(scene, 1, WORKSHOP)

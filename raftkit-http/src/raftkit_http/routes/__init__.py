@@ -9,16 +9,16 @@ Where a request is authorised:
 3. For a token with prefixes, ``rights`` then checks the decoded commands and queries, and denies what it does not know.
    The owners of leases and sessions are replicated and never change, so the node that takes a request can check them. A
    new route or frame needs a row in ``tests/http/rights/test_every_route.py``.
-4. A direct connection or a WebSocket outlives this check, so ``frames`` and ``direct`` check the token and the role
-   again for each frame. A watch checks its token again while it runs, and a long poll when its wait is over
+4. A direct connection or a WebSocket outlives this check, so ``frame_server`` and ``direct`` check the token and the
+   role again for each frame. A watch checks its token again while it runs, and a long poll when its wait is over
    (``tests/http/rights/test_every_wait.py``). A write that has been proposed gets its true outcome in any case.
 
 The core does not know roles: a call on an embedded ``Raft`` may do everything. Peers authenticate with certificates in
 ``raftkit_http/peer/accept.py``.
 
-A write arrives in ``write.py:propose``, or as a frame. ``frames.py:FrameServer`` serves each frame in a task. On the
-leader, ``direct.py:DirectConnection`` serves small writes, linearizable reads and locks without one, and responds as
-soon as the entry is applied or the quorum has answered.
+A write arrives in ``write.py:propose``, or as a frame. ``frame_server.py:FrameServer`` serves each frame in a task. On
+the leader, ``direct.py:DirectConnection`` serves small writes, linearizable reads and locks without one, and responds
+as soon as the entry is applied or the quorum has answered.
 
 ``framed_queries`` runs the queries of a frame after one confirmation of the leadership, through
 ``services/classes/short_queries.py``, and declines those that need a thread. On the leader, a frame with one quick
