@@ -7,10 +7,11 @@ from served_gateway import gateway
 
 from raftkit_core import Raft
 from raftkit_core.config import ReadPolicy
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.services.leases.service import LeaseService
 from raftkit_http import Client
 from raftkit_http.client import transport
-from raftkit_http.routes import frame_server, framed_pages
+from raftkit_http.routes import frame_server
 from raftkit_http.routes.framed_leases import LeaseCalls
 from raftkit_http.routes.framed_pages import Pages
 
@@ -60,7 +61,7 @@ async def test_keep_alives_share_the_way_to_a_distant_leader(monkeypatch):
 
 
 async def test_pages_share_the_way_to_a_distant_machine(monkeypatch):
-    monkeypatch.setattr(framed_pages, "memory_reads_of", lambda raft: None)
+    monkeypatch.setattr(NodeAccess, "memory_reads", lambda self: None)
     async with gateway() as node, Client([node.url], discover=False) as client:
         for _ in range(3):
             await client.kv_range("key")
