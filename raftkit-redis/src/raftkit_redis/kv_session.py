@@ -69,7 +69,8 @@ class KvSession(FencedSession):
         self.keys = (self.names.meta, self.names.records, *self.names.cells(0))
 
     def _parse_peek(self, response: list[Any], me: Holder) -> Seen:
-        location, meta = self.options.location, self.names.meta
+        location = self.options.location
+        meta = self.names.meta
         match bytes(response[0]):
             case b"OK":
                 _, form, owner, holder, identity_blob, _, _ = response
@@ -100,7 +101,8 @@ class KvSession(FencedSession):
 
     async def _all_keys(self) -> list[str]:
         """Scan for the keys, because the list of generations in the meta hash may be damaged."""
-        keys, cursor = [self.names.meta], b"0"
+        keys = [self.names.meta]
+        cursor = b"0"
         while True:
             cursor, found = await self._link.call("SCAN", cursor, "MATCH", self.names.pattern, "COUNT", 1000)
             keys += (key.decode(errors="replace") for key in found)

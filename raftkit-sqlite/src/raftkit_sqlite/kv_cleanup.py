@@ -30,7 +30,8 @@ class Cleanup:
         StorageError."""
         state = "more"
         while state == "more" and steps > 0 and not self._is_closed:
-            state, steps = await self._database.run(self._store.drop_step), steps - 1
+            state = await self._database.run(self._store.drop_step)
+            steps = steps - 1
         if state != "done" and not self._is_closed:
             self.pause()
             self._task = asyncio.Task(self._finish(), name="drop unused tables")

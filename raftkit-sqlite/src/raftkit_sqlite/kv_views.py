@@ -191,14 +191,16 @@ class View(KvTable, AsyncIterator[bytes]):
         """Count in steps, between which the thread serves other reads."""
         (start, end), total = span, 0
         while later := await self._read_rows(partial(Rows.key_from_start, span=(start, end), skipped=_COUNT_ROWS)):
-            start, total = later, total + _COUNT_ROWS
+            start = later
+            total = total + _COUNT_ROWS
         return total + await self._read_rows(lambda rows: rows.count_rows((start, end)))
 
     async def key_from_end(self, span: Span, position: int) -> bytes | None:
         return await self._read_rows(lambda rows: rows.key_from_end(span, position))
 
     async def _read_rows(self, read: Callable[[Rows], Coroutine[Any, Any, Result]]) -> Result:
-        path, table = self._readers.path, table_of(self.generation)
+        path = self._readers.path
+        table = table_of(self.generation)
         return await self.read(lambda connection: run_now(read(Rows(connection, path, table))))
 
     async def read(self, work: Callable[[sqlite3.Connection], Result]) -> Result:

@@ -136,7 +136,8 @@ class OlderCopyWatch:
 
     def lower_floor(self) -> None:
         """Call this when the progress may have gone back, as when a tool cuts off committed entries."""
-        progress, floor = self._store.written_progress(), self._lock.floor
+        progress = self._store.written_progress()
+        floor = self._lock.floor
         if floor is not None and progress < floor.progress:
             self._lock.expect_floor(progress, floor.ended_salts)
         if self._unchecked_from is not None:
@@ -153,7 +154,8 @@ class OlderCopyWatch:
             return
         self._follow_wal()
         self._next_check_at = 0.0  # after a checkpoint, the next commit restarts the write-ahead log
-        stamp, written = self._read_stamp(), self._store.written_progress()
+        stamp = self._read_stamp()
+        written = self._store.written_progress()
         floor = () if self._lock.floor is None else self._lock.floor.progress
         is_below = False
         with suppress(OSError):

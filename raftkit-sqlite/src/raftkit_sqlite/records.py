@@ -46,7 +46,8 @@ def rows_of(entries: Iterable[Entry], start: int) -> list[EntryRow]:
             crc = crc32(payload, crc32(head(index, term, time_ms, kind, size) + leader_bytes, start))
             rows.append((index, term, node_id, time_ms, kind, payload, crc))
         return rows
-    leader, leader_bytes = "", b""
+    leader = ""
+    leader_bytes = b""
     for entry in entries:
         log_id, time_ms, kind, payload = entry.log_id, entry.time_ms, entry.kind, entry.payload
         index, term, node_id = log_id.index, log_id.leader_id.term, log_id.leader_id.node_id

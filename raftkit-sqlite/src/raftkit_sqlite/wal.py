@@ -139,7 +139,8 @@ def _intact_frames(file: BinaryIO, header: bytes) -> Iterator[bytes]:
     if not _is_header(header):
         return
     magic, _, page_bytes, *_, first, second = struct.unpack(">8I", header)
-    order, sums = ">" if magic & 1 else "<", (first, second)
+    order = ">" if magic & 1 else "<"
+    sums = (first, second)
     while len(frame := file.read(_FRAME_HEADER_BYTES + page_bytes)) == _FRAME_HEADER_BYTES + page_bytes:
         sums = _checksum(order, sums, frame[:8] + frame[_FRAME_HEADER_BYTES:])
         if sums != struct.unpack_from(">2I", frame, 16) or frame[8:16] != header[16:24]:

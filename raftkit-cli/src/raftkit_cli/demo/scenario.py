@@ -66,7 +66,8 @@ class Scenario:
             await self._elect(client)
             writer = Writer(client, report, self._check, uuid.uuid4().hex)
             if self._commands:
-                writer, report.reads_back = SampleWriter(client, report, self._check, self._commands), False
+                writer = SampleWriter(client, report, self._check, self._commands)
+                report.reads_back = False
             half = DEMO_KEY_COUNT // 2
             await self._write(writer, range(half))
             self._print_step(
@@ -96,7 +97,8 @@ class Scenario:
             self._alive.append(node)
             self._invocation.out.note(f"  {node.id}  {folder.cluster.url(node)}  pid {node.pid}")
         served = await until_served(client, folder, self._alive, wait_s=self._step_s)
-        report.first_leader, report.election_s = served.leader, time.monotonic() - began
+        report.first_leader = served.leader
+        report.election_s = time.monotonic() - began
         self._print_step(f"{served.leader} is elected leader in term {served.term}")
 
     async def _write(self, writer: Writer, numbers: range) -> None:
@@ -109,7 +111,8 @@ class Scenario:
         node."""
         folder, report = self._folder, self._report
         leader = folder.cluster.node(await self._leader(client))
-        report.killed, report.killed_after = leader.id, report.acknowledged
+        report.killed = leader.id
+        report.killed_after = report.acknowledged
         self._print_step(f"kill -9 {leader.id} (the leader, pid {leader.pid}) while the client keeps writing")
         self._alive.remove(leader)
         loop = asyncio.get_running_loop()

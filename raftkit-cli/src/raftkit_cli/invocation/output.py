@@ -215,7 +215,8 @@ def _hint_lines(text: str) -> str:
     from shutil import get_terminal_size
 
     label = "Try:   "
-    width, lines = get_terminal_size().columns - len(label), text.split("\n")
+    width = get_terminal_size().columns - len(label)
+    lines = text.split("\n")
     for place in _HINT_BREAKS if is_terminal(sys.stderr) else _HINT_BREAKS[:1]:
         lines = [part for line in lines for part in (re.split(place, line) if _width(line) > width else [line])]
     return label + f"\n{' ' * len(label)}".join(lines)

@@ -64,7 +64,9 @@ async def when_quiet(
     memory_bytes: Callable[[], int] = resident_bytes,
 ) -> None:
     """Call ``do`` whenever the process is idle and has done some work or grown in memory. Runs until cancelled."""
-    done_at, settled_bytes, tries = cpu_seconds(), memory_bytes(), 0
+    done_at = cpu_seconds()
+    settled_bytes = memory_bytes()
+    tries = 0
     while True:
         before = cpu_seconds()
         await asyncio.sleep(INTERVAL_SECONDS)

@@ -41,7 +41,8 @@ class DroppingWriter(io.BufferedIOBase):
         self._chunks: deque[bytes] = deque()
         """The unwritten data. The first chunk is being written."""
         self._size = 0
-        self._second, self._waited = 0, 0.0
+        self._second = 0
+        self._waited = 0.0
         threading.Thread(target=self._run, name=f"raftkit {name}", daemon=True).start()
 
     def writable(self) -> bool:
@@ -73,7 +74,8 @@ class DroppingWriter(io.BufferedIOBase):
     def _wait_briefly(self) -> None:
         began = time.monotonic()
         if int(began) != self._second:
-            self._second, self._waited = int(began), 0.0
+            self._second = int(began)
+            self._waited = 0.0
         self.drain(WRITER_WAIT_SECONDS - self._waited)
         self._waited += time.monotonic() - began
 

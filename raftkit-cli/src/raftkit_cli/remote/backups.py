@@ -80,7 +80,8 @@ class Backup:
         if others := await find_outsiders(self.client, cluster.asked, self.endpoints):
             hint = "correct the endpoints, or name one node of the cluster to save: -e URL"
             raise CliError("SPLIT", f"nothing was saved: {split_sentence(cluster.asked, others)}", hint=hint)
-        candidates, deadline = self._candidates(cluster), _now() + self.wait_s
+        candidates = self._candidates(cluster)
+        deadline = _now() + self.wait_s
         errors: dict[str, RaftError | CliError] = {}
 
         async def prepare(node: str) -> Source | None:
@@ -109,14 +110,17 @@ class Backup:
     async def download(self, source: Source, write: Callable[[bytes], None]) -> Taken:
         """Pass the snapshot of ``source`` to ``write``. Its last chunk is held back until all checks have passed, so
         that a failure never leaves a valid file."""
-        check, held, began = SnapshotCheck(), b"", _now()
+        check = SnapshotCheck()
+        held = b""
+        began = _now()
         async with source.reading() as chunks:
             async for chunk in chunks:
                 check.feed(chunk)
                 if held:
                     write(held)
                 held = chunk
-        saved, status = check.finish(), source.status
+        saved = check.finish()
+        status = source.status
         if self.displaces and len(status.members) > 1:
             await asyncio.sleep(began + COMPARISON_SECONDS - _now())
         cluster = ClusterStatus(status, {status.id: status}, {})

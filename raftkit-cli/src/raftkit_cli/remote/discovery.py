@@ -79,7 +79,8 @@ class Discovery:
             raise CliError("TIMEOUT", f"no cluster was bootstrapped within {self._wait_s:g} s: {obstacle}", hint=hint)
         if obstacle != self._reported:
             self._report(f"waiting: {obstacle}" + (f"; {hint}" if reports_hint else ""))
-            self._reported, self._factor = obstacle, 1
+            self._reported = obstacle
+            self._factor = 1
         await asyncio.sleep(min(DISCOVERY_POLL_S * self._factor, self._deadline - time.monotonic()))
         self._factor = min(2 * self._factor, POLL_FACTOR_MAX)
 

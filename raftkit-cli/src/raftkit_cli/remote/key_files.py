@@ -153,7 +153,8 @@ def _etcd_items(source: _Source, empty_values: bool) -> Iterator[Item]:
     numbers = count(1)
     while source.peek():
         fields: dict[Any, Any] = {}
-        listed, has_values = 0, False
+        listed = 0
+        has_values = False
         for _ in source.members("{", "}"):
             name = source.value()
             source.take(":")
@@ -307,5 +308,6 @@ class _Source:
         except UnicodeError:
             raise BadItem(f"line {self.line_number} or a later one is not valid UTF-16") from None
         if more:
-            self._buffer, self._at = rest + more, 0
+            self._buffer = rest + more
+            self._at = 0
         return bool(more)

@@ -113,7 +113,9 @@ async def export_keys(
     client: ClusterClient, prefix: str, consistency: Consistency, file: IO[bytes], out: Output
 ) -> int:
     """Write the keys with ``prefix`` to ``file``, and return their number."""
-    keys, meter, done = Selection(prefix), Meter(out), 0
+    keys = Selection(prefix)
+    meter = Meter(out)
+    done = 0
     total = await counted_at_once(client, keys, consistency)
     revisions: set[int | None] = set()
     known = LeaseTtls(client, consistency)
@@ -192,7 +194,8 @@ class Spool:
 
     def fill(self, items: Iterable[Item], out: Output, *, lease_ttl_ms: int | None, skip_leased: bool) -> None:
         """Read all ``items``. ``lease_ttl_ms`` is for those whose time to live is unknown. Raises: BadItem."""
-        meter, sizes = Meter(out), {True: 0, False: 0}
+        meter = Meter(out)
+        sizes = {True: 0, False: 0}
         for item in items:
             if skip_leased and item.ttl_ms != 0:
                 self.skipped += 1
@@ -219,10 +222,14 @@ class Spool:
         for number in range(1, self.count + 1):
             (length,) = _LENGTH.unpack(self._file.read(_LENGTH.size))
             item = decode(self._file.read(length))
-            items[item.key], count, size = item, count + 1, size + length
+            items[item.key] = item
+            count = count + 1
+            size = size + length
             if count == ROUND_KEYS or size >= ROUND_BYTES or number == self.count:
                 yield count, list(items.values())
-                items, count, size = {}, 0, 0
+                items = {}
+                count = 0
+                size = 0
 
 
 class UnknownTtl(BadItem):
@@ -240,7 +247,8 @@ class Importer:
 
     async def run(self, spool: Spool) -> None:
         await self._check(spool)
-        meter, done = Meter(self._invocation.out), 0
+        meter = Meter(self._invocation.out)
+        done = 0
         with partly_done(self._invocation, lambda: self._written, "imported"):
             for count, items in spool.rounds():
                 batches = _batches(items)
@@ -310,7 +318,8 @@ def _batches(items: Iterable[Item]) -> Iterator[Sequence[Item]]:
         item_size = len(item.key) + len(item.value)
         if batch and (len(batch) == MAX_TRANSACTION_COMMANDS or size + item_size > TRANSACTION_BYTES):
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(item)
         size += item_size
     if batch:

@@ -74,7 +74,8 @@ class Source:
 
     async def build_snapshot(self, wait_s: float) -> None:
         """Wait until the node has a snapshot of everything that it has applied, and trigger one if necessary."""
-        goal, now = self.status.applied, asyncio.get_running_loop().time
+        goal = self.status.applied
+        now = asyncio.get_running_loop().time
         if goal is None:
             raise CliError("NOT_FOUND", f"{self.status.id} has applied nothing yet", hint="raftkit status")
         self._deadline = now() + wait_s

@@ -178,7 +178,8 @@ def _entry(line: str) -> str:
 def _token_of(match: re.Match[str]) -> Token:
     """Raises: ValueError, which quotes nothing of the line."""
     role: Role = match["role"]  # type: ignore[assignment]  # the pattern allows no other
-    prefixes, expires = [], None
+    prefixes = []
+    expires = None
     for option in (match["options"] or "").split(maxsplit=PREFIXES_MAX + 1):
         kind, _, value = option.partition("=")
         if kind == "prefix":

@@ -61,7 +61,8 @@ class LogSizes:
     def purge(self, upto: int, *, is_all: bool) -> None:
         """Remove entries up to ``upto``; with ``is_all`` no entry is left."""
         if is_all:
-            self._indexes, self._totals = [upto], [self.total]
+            self._indexes = [upto]
+            self._totals = [self.total]
             return
         gone = max(bisect_right(self._indexes, upto) - 1, 0)
         del self._indexes[:gone], self._totals[:gone]

@@ -128,7 +128,8 @@ async def apply_commands(
             changes = draft.commit()
         except CommandRejected as refusal:
             draft.undo()
-            result, changes = refusal.with_traceback(None), ()
+            result = refusal.with_traceback(None)
+            changes = ()
         results.append(result)
         effects.by_entry.append(changes)
         effects.further_changes += len(changes[1:])
@@ -298,7 +299,8 @@ class _Entry:
         if delete.limit is not None and isinstance(delete.keys, KeyRange):
             records, more = await self._draft.scan(delete.keys, self._budget, min(delete.limit, MAX_KEYS_AT_ONCE))
         else:
-            records, more = await self._fetch(delete.keys, is_returned=delete.previous), False
+            records = await self._fetch(delete.keys, is_returned=delete.previous)
+            more = False
         self._draft.delete(records, self._index)
         return DeleteResult(self._index, len(records), more, tuple(records) if delete.previous else ())
 

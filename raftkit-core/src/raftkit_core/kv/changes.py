@@ -112,16 +112,15 @@ class KvPart(msgspec.Struct, eq=False):
 
     def key_changes(self, revisions: Sequence[int] | None) -> list[KeyChange]:
         """Return the changes of the entries with the given ``revisions``, or of all entries, in log order."""
-        indexes, outcome = indexes_of(self.entries), self.outcome
+        indexes = indexes_of(self.entries)
+        outcome = self.outcome
         payloads: Sequence[bytes] = self.entries.payloads
         effects = outcome.by_entry if isinstance(outcome, BatchChanges) else outcome
         if revisions is not None:
             positions = [bisect_left(indexes, each) for each in revisions]
-            indexes, payloads, effects = (
-                revisions,
-                [payloads[at] for at in positions],
-                [effects[at] for at in positions],
-            )
+            indexes = revisions
+            payloads = [payloads[at] for at in positions]
+            effects = [effects[at] for at in positions]
         if not isinstance(outcome, BatchChanges):
             return [
                 each for entry in zip(indexes, _commands(payloads), effects, strict=True) for each in _inferred(*entry)

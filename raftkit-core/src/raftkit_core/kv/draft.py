@@ -163,7 +163,8 @@ class Draft:
                         self._keep(record)
             if not page:
                 break
-            keys, created = keys.after(page[-1].key), created[end:]
+            keys = keys.after(page[-1].key)
+            created = created[end:]
         return found, False
 
     async def records_of(self, leases: Sequence[Lease]) -> list[KeyRecord]:

@@ -69,7 +69,8 @@ async def answer(
 async def read_range(reader: RangeReader, query: Range, revision: int) -> RangeResult:
     """Answer a checked ``query`` page by page."""
     selection = Selection(query)
-    rest, count = KeyRange.of(query.keys), 0
+    rest = KeyRange.of(query.keys)
+    count = 0
     if query.sort_by == "key" and query.descending and hasattr(reader, "start_of_last"):
         size = FIRST_KEYS
         while not (selection.is_complete or selection.has_more()):
@@ -77,7 +78,8 @@ async def read_range(reader: RangeReader, query: Range, revision: int) -> RangeR
             if start <= rest.start or (rest.end is not None and start >= rest.end):
                 break
             count += await _select(reader, KeyRange(start, rest.end), query, selection)
-            rest, size = KeyRange(rest.start, start), min(4 * size, PAGE_KEYS)
+            rest = KeyRange(rest.start, start)
+            size = min(4 * size, PAGE_KEYS)
         if selection.has_more():
             return selection.result(revision, count + await reader.count(rest))
     return selection.result(revision, count + await _select(reader, rest, query, selection))

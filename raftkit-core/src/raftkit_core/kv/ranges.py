@@ -90,7 +90,10 @@ class Selection:
     def _sort(self) -> None:
         query = self._query
         ordered = sorted([*self._records, *self._unsorted], key=attrgetter(query.sort_by), reverse=query.descending)
-        self._records, self._unsorted, self._size_bytes, self._unsorted_bytes = [], [], 0, 0
+        self._records = []
+        self._unsorted = []
+        self._size_bytes = 0
+        self._unsorted_bytes = 0
         self._take(ordered)
         if query.keys_only and query.sort_by == "value" and sum(map(size_of, self._records)) > MAX_BYTES_AT_ONCE:
             raise TooManyKeys(
@@ -117,7 +120,8 @@ class Selection:
 
     def result(self, revision: int, count: int) -> RangeResult:
         """Raises: TooManyKeys, as :meth:`add` does."""
-        more, records = self.has_more(), self._records
+        more = self.has_more()
+        records = self._records
         if self._query.keys_only and self._query.sort_by == "value":
             records = [_without_value(record) for record in records]
         return RangeResult(revision, tuple(records), count, more)

@@ -188,7 +188,8 @@ class _Pipe:
     def _deliver_delayed(self) -> None:
         """Deliver the delayed frames that are due."""
         self._timer = None
-        late, now = self._late, self._loop.time()
+        late = self._late
+        now = self._loop.time()
         while late and late[0][0] <= now:
             self._ready.append(late.popleft()[1])
         if late:
@@ -400,7 +401,9 @@ class MemoryNetwork(LaneNetwork):
 
     async def _passage(self) -> None:
         """Wait until no simulated fault blocks either direction. Raises: NetworkError if one breaks the stream."""
-        hub, src, dst = self._factory.hub, self._factory.node_id, self._address
+        hub = self._factory.hub
+        src = self._factory.node_id
+        dst = self._address
         while (fault := hub.fault(src, dst) or hub.fault(dst, src)) is not None:
             if fault == "refused":
                 raise NetworkError(f"the snapshot stream from {src} to {dst} broke")

@@ -42,7 +42,9 @@ class _Sigterm:
         active, one for each node. If ``end`` is None in all of them, SIGTERM raises SystemExit in the main thread
         instead."""
         if self._process != os.getpid():  # a forked child opens a node of its own
-            self._process, self._ends, self._is_received = os.getpid(), [], False
+            self._process = os.getpid()
+            self._ends = []
+            self._is_received = False
         if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._handle)
         ends = self._ends

@@ -256,7 +256,8 @@ class BackupFile:
                 yield kind, payload
             if last != END_SECTION:
                 raise _damaged(self.path, "it is cut off before its last section")
-            self.size_bytes, self.sha256 = handle.tell(), digest.hexdigest()
+            self.size_bytes = handle.tell()
+            self.sha256 = digest.hexdigest()
 
 
 def section(kind: bytes, payload: bytes) -> bytes:

@@ -250,7 +250,8 @@ class LogEnd(msgspec.Struct, frozen=True):
 async def read_log_end(log: RaftLogStorage, first: int, last: LogId | None) -> LogEnd:
     """Return the :class:`LogEnd` of a log. Reads the whole log, because a membership entry may be at any index."""
     found: tuple[StoredMembership, ...] = ()
-    time_ms, wrong = 0, None
+    time_ms = 0
+    wrong = None
     async for entries in walk_log(log, first, index_of(last)):
         time_ms = entries[-1].time_ms
         for entry in entries:

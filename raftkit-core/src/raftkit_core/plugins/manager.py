@@ -231,7 +231,8 @@ class LoadedPlugins:
                 try:
                     results += [(info, result) for result in self._call(plugin, hook, **arguments)]
                 except Exception as error:
-                    plugin.reason, plugin.cause = f"{hook} failed: {text_of(error)}", error
+                    plugin.reason = f"{hook} failed: {text_of(error)}"
+                    plugin.cause = error
                     if self.strict:
                         raise plugin.error() from error
                     log.warning("plugin %s: %s", plugin, plugin.reason)

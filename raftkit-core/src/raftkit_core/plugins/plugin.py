@@ -194,7 +194,8 @@ def from_object(plugin: object) -> Plugin:
 
 def from_entry_point(entry_point: EntryPoint) -> Plugin:
     """An installed plugin."""
-    distribution, version = "unknown", None
+    distribution = "unknown"
+    version = None
     try:
         if entry_point.dist is not None:
             fields = entry_point.dist.metadata

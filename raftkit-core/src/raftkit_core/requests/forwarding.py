@@ -116,7 +116,8 @@ class LeaderWatch:
             self._is_polling = False
             self._waiting.clear()
             return
-        before, leader = self._seen, self.leader()
+        before = self._seen
+        leader = self.leader()
         self._seen = leader
         is_over = self._core.fatal is not None
         for asked in list(self._waiting):
@@ -162,10 +163,12 @@ class Pauses:
         """Wait until a new leader is known, the back-off for the same leader has passed, or the deadline is near."""
         loop = asyncio.get_running_loop()
         self._asked_at = None
-        until, end = loop.time() + self._seconds, self._deadline - 2 * FORWARD_RETRY_SECONDS
+        until = loop.time() + self._seconds
+        end = self._deadline - 2 * FORWARD_RETRY_SECONDS
         await asyncio.sleep(FORWARD_RETRY_SECONDS)
         while True:
-            now, leader = loop.time(), self._leaders.leader()
+            now = loop.time()
+            leader = self._leaders.leader()
             if self._core.fatal is not None or now >= end or self._core.contact.should_fail_over:
                 return
             if leader is not None and (leader != self._asked or now >= until):

@@ -55,7 +55,11 @@ class ServiceHost:
     def __init__(
         self, core: LeaderView, jobs: Jobs, forwarder: Forwarder, reads: LinearizableReads, writes: Writes
     ) -> None:
-        self._core, self._jobs, self._forwarder, self._reads, self._writes = core, jobs, forwarder, reads, writes
+        self._core = core
+        self._jobs = jobs
+        self._forwarder = forwarder
+        self._reads = reads
+        self._writes = writes
         self.node_id = core.engine.config.id
         self.config = core.config
         self.machine = core.worker.machine
@@ -99,14 +103,16 @@ class ServiceHost:
         core = self._core
         while core.fatal is None:
             core.leading.follow(self.now())
-            changed, task = core.leading.changed, None
+            changed = core.leading.changed
+            task = None
             if core.engine.is_leader:
                 task = self._jobs.spawn(self._lead(job, name), f"{name}-{self.node_id}")
             await changed.wait()
             await cancelled(task)
 
     async def _lead(self, job: LeaderJob, name: str) -> None:
-        core, logged = self._core, None
+        core = self._core
+        logged = None
         await core.worker.wait_applied(index_of(core.engine.noop_log_id))
         while core.leading.is_ready and core.fatal is None:
             leadership = LeadershipTerm(core, self._reads, self._writes)

@@ -45,7 +45,10 @@ class Leadership:
     def __init__(self, core: LeaderView, reads: LinearizableReads, writes: Writes) -> None:
         first = core.engine.noop_log_id
         assert first is not None, "only a leader has a leadership"
-        self._core, self._reads, self._writes, self._period = core, reads, writes, core.engine.period
+        self._core = core
+        self._reads = reads
+        self._writes = writes
+        self._period = core.engine.period
         self.condition = WriteCondition(leader_id=first.leader_id)
         """A write condition that is met only during this leadership."""
         self.leader_id: NodeId = first.leader_id.node_id

@@ -77,7 +77,8 @@ class MovedCluster:
     def _is_outdated(self, given: Node) -> bool:
         """Whether this node's recorded address is better than ``given``, even if it is silent. A node cannot always
         call itself at its public address, as behind NAT or before its name resolves."""
-        engine, own = self._core.engine, address_of(self._network)
+        engine = self._core.engine
+        own = address_of(self._network)
         recorded = self._canonical(engine.effective.nodes[engine.config.id]).peer
         if own is not None and self._canonical(own).peer == recorded:
             return True

@@ -96,7 +96,8 @@ class RetriedWrites(RetriedWritesBase[_NodeSession, ClientWriteResponse]):
         self._core.check_running()
         results: list[ClientWriteResponse | RaftError] = []
         for start in range(0, len(commands), MAX_JOINED):
-            portion, left = commands[start : start + MAX_JOINED], deadline - self._now()
+            portion = commands[start : start + MAX_JOINED]
+            left = deadline - self._now()
             if start and left <= 0:
                 results += [overloaded() for _ in portion]
             else:

@@ -161,7 +161,8 @@ class SessionService:
         Raises: SessionExpired, QuorumNotEnough, WaitTimeout.
         """
         self.check(operation.session)
-        core, session_id = self._core, operation.session.id
+        core = self._core
+        session_id = operation.session.id
         try:
             with core.sessions.keep_alives.waiting(session_id):
                 await self._confirm_open(session_id, timeout)
@@ -173,7 +174,8 @@ class SessionService:
         return session_id in self._core.worker.system.sessions and await self._unapplied.spare(session_id, read_index)
 
     async def _confirm_open(self, session_id: int, timeout: float) -> None:
-        core, loop = self._core, asyncio.get_running_loop()
+        core = self._core
+        loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         leadership = core.engine.period
         await self._reads.ensure_leading(timeout, partial(self._may_pass, session_id))

@@ -213,14 +213,16 @@ class Skips:
 
     async def _hellos(self, nodes: Mapping[NodeId, Node]) -> dict[NodeId, HelloResponse]:
         """Return the responses of the other nodes of this cluster. The transport has passed each to :meth:`hear`."""
-        ask, cluster_id = self._core.peers.who_answers, self._identity.current.cluster_id
+        ask = self._core.peers.who_answers
+        cluster_id = self._identity.current.cluster_id
         timeout = SKIP_HELLO_TIMEOUT * self._core.engine.config.timeout_factor
         others = (ask(node_id, node, timeout) for node_id, node in nodes.items() if node_id != self._node_id)
         return {each.node_id: each for each in await asyncio.gather(*others) if each and each.cluster_id == cluster_id}
 
     def _why_void(self, skip: Skip, responses: Iterable[HelloResponse]) -> str | None:
         """Return the reason why this node may drop the request, if there is one."""
-        engine, index = self._core.engine, skip.log_id.index
+        engine = self._core.engine
+        index = skip.log_id.index
         if index <= index_of(engine.committed) and engine.state.log.get(index) != skip.log_id:
             return "another entry was committed at that index"
         is_own = skip.is_request_of(self._node_id, self._store_id)

@@ -231,7 +231,8 @@ class MemberProcesses:
 
     def _check_leader(self, peer: PeerIdentity) -> None:
         """Raise ``StoreInUse`` if another process still leads under the node id of the candidate ``peer``."""
-        leader, now = self._leader, self._core.clock.monotonic()
+        leader = self._leader
+        now = self._core.clock.monotonic()
         if (
             leader is None
             or leader.peer.node_id != peer.node_id

@@ -79,7 +79,9 @@ async def skip_unchanged(core: LogView, keys: Keys, revision: int) -> int:
     ``revision`` may be older than the buffer of recent changes. If the log shows that none of ``keys`` changed in
     that gap, the gap is skipped and the buffer's oldest revision is returned. Otherwise ``revision`` is returned.
     """
-    ring, start, size_bytes = core.worker.changes, revision, 0
+    ring = core.worker.changes
+    start = revision
+    size_bytes = 0
     low, high = text_bounds(keys)
     while ring is not None and start < ring.oldest:
         if (

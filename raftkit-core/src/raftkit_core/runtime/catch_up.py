@@ -29,7 +29,8 @@ class CatchUp:
         self._slow_until = float("-inf")
 
     def observe(self, now: float) -> None:
-        state, awaited = self._engine.state, self._awaited
+        state = self._engine.state
+        awaited = self._awaited
         applied_index, committed_index = index_of(state.applied), index_of(state.committed)
         if applied_index != self._applied_index or applied_index >= committed_index:
             self._applied_index, self._progress_at = applied_index, now
@@ -38,7 +39,8 @@ class CatchUp:
         if (noop := self._engine.noop_log_id) is not None:
             # A new leader learns what is committed only with its first entry, which is no reason to call it behind.
             is_known = committed_index >= noop.index or self._current_at > float("-inf")
-            index, at = committed_index, now if is_known else None
+            index = committed_index
+            at = now if is_known else None
         else:
             index, at = index_of(state.leader_committed), state.last_contact
         if at is not None and index >= 0:

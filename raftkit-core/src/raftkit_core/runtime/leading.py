@@ -34,7 +34,8 @@ class Leading:
         not so now. Before that time, the silence of a client or a member says nothing about it."""
         engine = self._engine
         if engine.period != self._period:
-            self._period, self._checked_at = engine.period, float("-inf")
+            self._period = engine.period
+            self._checked_at = float("-inf")
             self.announce()
         if not self.is_ready or not self._is_ticking() or now >= engine.quorum_lease_until(now):
             self._checked_at = float("-inf")

@@ -131,7 +131,8 @@ class SessionKeeper:
         """Update the session deadlines after changes of this node's role and of the open sessions. Returns whether this
         node may expire sessions now."""
         if engine.period != self._leadership:
-            self._leadership, self._since = engine.period, None
+            self._leadership = engine.period
+            self._since = None
             self._expiring.clear()
         before, self._since = self._since, self._leading.follow(now)
         if self._since is None:
@@ -174,7 +175,8 @@ class SessionKeeper:
         :meth:`renew`."""
         if not self.follow(engine, now):
             return ()
-        sessions, heap = self._system.sessions, self._order
+        sessions = self._system.sessions
+        heap = self._order
         if len(heap) > 2 * len(sessions) + 64:
             # Drop closed sessions, which would otherwise stay in memory until their deadline.
             self._deadlines = {known: at for known, at in self._deadlines.items() if known in sessions}

@@ -37,7 +37,9 @@ async def check_stored_commands(
     check = _check_for(machine, stored) if stored else await _check_without_level(identity, snapshots, machine)
     if check is None:
         return
-    log, snapshot, state = await storage.read_state(), await snapshots.current(), await machine.applied_state()
+    log = await storage.read_state()
+    snapshot = await snapshots.current()
+    state = await machine.applied_state()
     start = max(map(index_of, (log.last_purged, state.applied, None if snapshot is None else snapshot.last_log_id))) + 1
     while start < (stop := min(index_of(log.last_log_id) + 1, start + ENTRIES_IN_A_STEP)):
         entries = await read_stored(storage, start, stop, SCAN_BYTES)

@@ -83,7 +83,8 @@ class WriteLimit:
     def limit_of(self, node: NodeId, report: SpaceReport) -> Limit:
         """Compute the limit on log growth from the space report of ``node``. Entries that the node had not applied at
         the time of the report are subtracted from its free space."""
-        state, space = self._engine.state, report.space
+        state = self._engine.state
+        space = report.space
         unapplied_bytes = 0 if report.applied >= state.log.last_index else state.log_sizes.after(report.applied)
         start = state.log_sizes.total - unapplied_bytes
         limits = [NO_LIMIT]

@@ -77,7 +77,8 @@ class LevelRaising:
         if not isinstance(self._core.worker.machine, ClassMachine):
             return
         await self.catch_up_alone(RAISE_SECONDS)
-        core, node = self._core, f"node {self._core.engine.config.id}"
+        core = self._core
+        node = f"node {self._core.engine.config.id}"
         if self._can_record():
             await bounded(self.record(), RAISE_SECONDS, f"{node}: saving its levels")
         level = self._levels.next().get(SYSTEM_MACHINE) if core.leads_alone else None
@@ -119,7 +120,8 @@ class LevelRaising:
             await asyncio.sleep(self._core.config.heartbeat_interval_ms / 1000)
 
     async def _is_done(self) -> bool:
-        levels, engine = self._levels, self._core.engine
+        levels = self._levels
+        engine = self._core.engine
         await self.record()
         if engine.is_leader and (raised := self._due(levels.next())):
             await self._raise(raised, RAISE_SECONDS)
@@ -139,7 +141,8 @@ class LevelRaising:
 
     async def record(self) -> None:
         """Save the feature versions and this code's types in the storage, if that is due. Raises: Fatal."""
-        levels, engine = self._levels, self._core.engine
+        levels = self._levels
+        engine = self._core.engine
         if self._can_record():
             # The replay may still refuse this code, and the earlier code must then start again.
             await self._core.worker.wait_applied(index_of(engine.state.committed))
@@ -156,7 +159,8 @@ class LevelRaising:
     def _due(self, raised: dict[str, int]) -> dict[str, int]:
         """Return those of the possible new feature versions in ``raised`` that may be proposed now. Raftkit's own state
         machines are left out until ``SETTLING_SECONDS`` have passed, unless a caller needs the new version."""
-        levels, now = self._levels, self._core.clock.monotonic()
+        levels = self._levels
+        now = self._core.clock.monotonic()
         machine = self._core.worker.machine
         if isinstance(machine, ClassMachine) and machine.wanted_system_level > machine.system_level:
             levels.needed.add(SYSTEM_MACHINE)
@@ -169,7 +173,8 @@ class LevelRaising:
     def _has_settled_earlier(self, level: int | None) -> bool:
         """Whether the wait for ``level`` of the system machine, begun by an earlier process of the only member, is
         over. During an alarm it starts again, because the snapshot that follows would make a wrong state permanent."""
-        core, since = self._core, self._settling_since(level)
+        core = self._core
+        since = self._settling_since(level)
         if since is None or not core.leads_alone or core.clock.wall() - since < SETTLING_SECONDS:
             return False
         return core.worker.replay_check is None or core.worker.replay_check.alarm is None

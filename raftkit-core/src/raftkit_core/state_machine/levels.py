@@ -178,7 +178,8 @@ class Levels:
             return self
         if self._detailed is None:
             self._detailed = copy.copy(self)
-            self._detailed._described, self._detailed._enters_metadata = {}, True
+            self._detailed._described = {}
+            self._detailed._enters_metadata = True
         return self._detailed
 
     def _declare(self, level: int, addition: Any) -> None:
@@ -542,7 +543,8 @@ class _Describer:  # stored format
         if info.cls in self._around:
             return f"as {self._around[info.cls]}"
         self._around[info.cls] = path
-        new, outer = self._new_fields.get(info.cls, {}), self._field
+        new = self._new_fields.get(info.cls, {})
+        outer = self._field
         for field in info.fields:
             self._field = get_origin(info.cls) or info.cls, field.name
             if new.get(field.name, 1) <= self._level:

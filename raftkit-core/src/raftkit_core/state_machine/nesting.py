@@ -84,9 +84,11 @@ def check_counts(values: int, objects: int, config: Config) -> None:
     """Raises: RequestTooLarge if a request with ``values`` values, of which ``objects`` contain others, exceeds
     ``max_request_values`` or ``max_request_objects``."""
     if objects > config.max_request_objects:
-        what, setting = f"{config.max_request_objects} records, lists and dicts", "max_request_objects"
+        what = f"{config.max_request_objects} records, lists and dicts"
+        setting = "max_request_objects"
     elif values > config.max_request_values:
-        what, setting = f"{config.max_request_values} values", "max_request_values"
+        what = f"{config.max_request_values} values"
+        setting = "max_request_values"
     else:
         return
     raise RequestTooLarge(
@@ -153,7 +155,8 @@ def check_values(data: bytes, config: Config) -> None:
 
     Raises: as :func:`check_counts`.
     """
-    size, most = len(data), config.max_request_objects
+    size = len(data)
+    most = config.max_request_objects
     if size > config.max_request_values or (size > most and size - len(data.translate(None, _HEADS)) > most):
         count_values(data, config)
 

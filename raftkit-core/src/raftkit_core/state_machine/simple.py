@@ -114,7 +114,8 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     def snapshot(self) -> AsyncIterator[bytes]:
         # Keep the order of dicts: with sorted keys, a machine that iterates over one would behave differently after a
         # restore.
-        state, cls = self.get_state(), type(self)
+        state = self.get_state()
+        cls = type(self)
         if (cls.restore, cls.restore_all) != (SimpleStateMachine.restore, SimpleStateMachine.restore_all):
             return with_checkpoints(encoded_parts(state))  # only the subclass knows what it can restore
         return with_checkpoints(checked_parts(state, self.state_type, self.__warn_of_types))
@@ -152,7 +153,8 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
         return digest_of(with_checkpoints(self._digested()))
 
     def _digested(self) -> Iterator[bytes]:
-        state, levels = self.get_state(), Levels.of(self)
+        state = self.get_state()
+        levels = Levels.of(self)
         if self.cluster_level < levels.newest:
             state = levels.as_read_at(self.cluster_level, state)  # omit unused new fields, to match older nodes
         return encoded_parts(state, "deterministic")  # sorted, because equal sets may differ in order

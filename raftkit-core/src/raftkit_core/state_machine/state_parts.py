@@ -81,7 +81,9 @@ class EncodedState:
             yield True, self._around[0]
         least_bytes = sum(map(len, self._around))
         for chosen in self._large:
-            left, size, items = chosen.size, 0, bytearray()
+            left = chosen.size
+            size = 0
+            items = bytearray()
             for part_size, part in chosen.parts():
                 size += part_size
                 items += part

@@ -155,7 +155,9 @@ class MemoryLogStorage(RaftLogStorage):
     def _check_batch(self, batch: LogBatch) -> None:
         """Check that the batch leaves no hole in the log (L4) and keeps ``committed`` within it (L10)."""
         disk = self.disk
-        held, entries, committed = disk.entries, batch.entries, batch.committed
+        held = disk.entries
+        entries = batch.entries
+        committed = batch.committed
         last = held.last_index() if type(held) is EntryLog else held[-1].index if held else -1
         if last < 0:
             last = index_of(disk.last_purged)
@@ -333,7 +335,8 @@ async def _check(meta: SnapshotMeta, data: bytes | bytearray) -> SnapshotMeta:
 def _check_container(meta: SnapshotMeta, data: bytes | bytearray) -> SnapshotMeta:
     """Return ``meta`` with the size and digest of ``data``. Raises: StorageCorrupt if ``data`` does not match
     ``meta``."""
-    decoder, digest = SnapshotDecoder(), hashlib.sha256()
+    decoder = SnapshotDecoder()
+    digest = hashlib.sha256()
     with memoryview(data) as view:
         for start in range(0, len(data), PIECE_BYTES):
             piece = view[start : start + PIECE_BYTES]

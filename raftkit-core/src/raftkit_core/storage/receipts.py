@@ -59,7 +59,8 @@ class ReceiptFile:
         """Return the receipts (records of applied entries) in log order, and the index of an entry that the node began
         to apply but never finished. That entry may have crashed the node. The index is None if there is no such entry.
         """
-        content, seed = b"", self._seed_of_store()
+        content = b""
+        seed = self._seed_of_store()
         try:
             with self._path.open("rb") as file:
                 content = file.read((RING_RECORDS + 1) * _RECORD.size)

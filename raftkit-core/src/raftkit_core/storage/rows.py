@@ -81,7 +81,9 @@ async def decode_rows(chunks: AsyncIterator[bytes], row_type: Any) -> AsyncItera
 
     Raises: StorageCorrupt, even after the last list; whatever ``chunks`` raises.
     """
-    decoder, buffer, is_complete = msgspec.msgpack.Decoder(row_type), bytearray(), False
+    decoder = msgspec.msgpack.Decoder(row_type)
+    buffer = bytearray()
+    is_complete = False
     async for chunk in chunks:
         buffer += chunk
         rows = []

@@ -51,7 +51,8 @@ class LeaseTimes(Mapping[int, int]):
     def insert(self, lease_id: int, time_ms: int) -> None:
         row = _ROW.pack(self._head, lease_id, _TIME_HEAD, time_ms)
         if not self.blocks:
-            self.blocks, self._firsts = [row], [lease_id]
+            self.blocks = [row]
+            self._firsts = [lease_id]
             return
         number = max(bisect_right(self._firsts, lease_id) - 1, 0)
         block = self.blocks[number]

@@ -128,11 +128,13 @@ class Rehearsal:
 
     def _run_twice(self, method: str, body: bytes) -> Any:
         """Run the encoded command ``body`` on both copies of the state, and return its result or its refusal."""
-        name, function = f"{self._name}.{method}()", self.machine.schema.methods[method].function
+        name = f"{self._name}.{method}()"
+        function = self.machine.schema.methods[method].function
         self.entries.append((self.machine.time_ms, plain_call(self.machine.codec.decode_command(body))))
         self.machine.log_index = len(self.entries)
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
-        other, loose_ends = self._other, self._new_loose_ends()
+        other = self._other
+        loose_ends = self._new_loose_ends()
         if self.machine.runs_on_leader:
             state = vars(self.machine.state)["_raftkit"]
             state.effect_size = EffectSize()

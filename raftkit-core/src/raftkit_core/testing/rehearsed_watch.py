@@ -68,7 +68,8 @@ class RehearsedWatch(Iterator[Any]):
 
     async def _awaited_next(self) -> Any:
         """Raises: AssertionError if a cluster would wait for ever."""
-        machine, steps = self._machine, 0
+        machine = self._machine
+        steps = 0
         while True:
             with ONE_CALL_AT_A_TIME:
                 if (encoded := comparable(result := self._read())) != self._last:
@@ -88,7 +89,8 @@ class RehearsedWatch(Iterator[Any]):
 
     def _waits_for_others(self, next_ms: float) -> bool:
         if self._seen_commands != len(self._commands):
-            self._seen_commands, self._quiet_seconds = len(self._commands), 0.0
+            self._seen_commands = len(self._commands)
+            self._quiet_seconds = 0.0
         if next_ms == inf and current_waiting() is Waiting.TIMED:
             return True
         # Before a test fails, even the threads of an older pool get their chance.

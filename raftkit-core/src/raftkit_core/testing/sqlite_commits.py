@@ -112,7 +112,8 @@ class SqliteCommits:
 
         def before(statement: str) -> None:
             nonlocal has_written
-            database, text = self._databases.get(key), statement[:100].lower()
+            database = self._databases.get(key)
+            text = statement[:100].lower()
             if database is None:
                 return
             if not connection.in_transaction:

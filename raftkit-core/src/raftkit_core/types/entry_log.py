@@ -302,7 +302,8 @@ class EntryLog(MutableSequence[Entry]):
             runs.pop()
         self._end = end
         if runs:
-            last, left = runs[-1], end - starts[-1]
+            last = runs[-1]
+            left = end - starts[-1]
             if type(last) is _Run:
                 del last.payloads[left:]
                 del last.times[left:]
@@ -316,7 +317,8 @@ class EntryLog(MutableSequence[Entry]):
         number = bisect_right(starts, begin) - 1
         del starts[:number]
         del runs[:number]
-        first, left = runs[0], begin - starts[0]
+        first = runs[0]
+        left = begin - starts[0]
         if type(first) is _Run:
             del first.payloads[:left]
             del first.times[:left]

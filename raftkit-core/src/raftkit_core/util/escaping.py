@@ -16,7 +16,8 @@ def escape_traceback(record: logging.LogRecord) -> bool:
     characters and lone surrogates. The message stays on one line."""
     with suppress(Exception):  # if formatting fails here, it also fails in the handler, which reports it
         if not (message := record.getMessage()).isprintable():
-            record.msg, record.args = _printable(message), None
+            record.msg = _printable(message)
+            record.args = None
         if record.exc_info:
             text = logging.Formatter().formatException(record.exc_info)
             if (shown := "\n".join(map(_printable, text.split("\n")))) != text:

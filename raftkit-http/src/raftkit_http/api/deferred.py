@@ -102,7 +102,9 @@ class Encoding:
             if not part.is_list:
                 before = comma = closing = b""
             elif self._as_msgpack:
-                before, comma, closing = b"\xdd" + len(part.items).to_bytes(4), b"", b""
+                before = b"\xdd" + len(part.items).to_bytes(4)
+                comma = b""
+                closing = b""
             else:
                 before, comma, closing = b"[", b",", b"]"
             for item in part.items:
@@ -112,7 +114,8 @@ class Encoding:
 
 
 def _piece_of(fragments: Iterator[bytes]) -> bytes:
-    taken, size = [], 0
+    taken = []
+    size = 0
     for fragment in fragments:
         taken.append(fragment)
         size += len(fragment) + ITEM_BYTES

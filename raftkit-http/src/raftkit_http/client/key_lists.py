@@ -34,7 +34,8 @@ async def list_keys(query: ListKeys, read_page: ReadPage, read_range: ReadRange)
 
 
 async def _joined(query: ListKeys, pages: AsyncGenerator[Listed, None]) -> KeyList:
-    found, limit = KeyList(), query.limit
+    found = KeyList()
+    limit = query.limit
     async with aclosing(pages):
         async for page in pages:
             found.revision = min(found.revision, page.revision) if found else page.revision
@@ -48,7 +49,9 @@ async def _joined(query: ListKeys, pages: AsyncGenerator[Listed, None]) -> KeyLi
 
 
 async def _ranges(query: ListKeys, read_range: ReadRange, cluster_id: str) -> AsyncGenerator[Listed, None]:
-    keys, left, revision = KeyRange.of_prefix(query.prefix), query.limit + 1, None
+    keys = KeyRange.of_prefix(query.prefix)
+    left = query.limit + 1
+    revision = None
     if query.after is not None:
         keys = keys.after(query.after)
     while True:
@@ -57,7 +60,9 @@ async def _ranges(query: ListKeys, read_range: ReadRange, cluster_id: str) -> As
         yield Listed(items, result.more, result.revision, cluster_id)
         if not result.more:
             return
-        keys, left, revision = keys.after(items[-1].key), left - len(items), result.revision
+        keys = keys.after(items[-1].key)
+        left = left - len(items)
+        revision = result.revision
 
 
 async def _pages(query: ListKeys, read_page: ReadPage, first: Listed) -> AsyncGenerator[Listed, None]:

@@ -166,7 +166,8 @@ class FrameProtocol(asyncio.BufferedProtocol):
         if self.is_over:
             self._start = self._end = 0
             return
-        store, end = self._store, self._end + nbytes
+        store = self._store
+        end = self._end + nbytes
         filled = end == len(store)
         try:
             if end == nbytes and nbytes >= LENGTH_BYTES and not filled:
@@ -215,7 +216,8 @@ class FrameProtocol(asyncio.BufferedProtocol):
 
     def _prepare_buffer(self, filled: bool) -> None:
         """Resize or compact the buffer for the next read. ``filled``: the last read filled it."""
-        store, rest = self._store, self._end - self._start
+        store = self._store
+        rest = self._end - self._start
         capacity = len(store)
         if rest == capacity or (filled and capacity < READ_BYTES_MAX):
             capacity = min(2 * capacity, max(READ_BYTES_MAX, LENGTH_BYTES + self.max_frame_bytes))

@@ -138,12 +138,14 @@ class _Batch:
 
 def _batches(writes: list[SerialWrite], raft: Raft) -> Iterator[tuple[list[SerialWrite], float]]:
     """Split ``writes`` into batches that are no more work than the largest single command. Yield each with its load."""
-    start, total = 0, 0.0
+    start = 0
+    total = 0.0
     for number, write in enumerate(writes):
         load = load_of(write.command, raft)
         if total + load > 1:
             yield writes[start:number], total
-            start, total = number, 0.0
+            start = number
+            total = 0.0
         total += load
     yield writes[start:], total
 

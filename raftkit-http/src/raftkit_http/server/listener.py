@@ -336,7 +336,8 @@ class Listener:
         self._sockets = self._sockets[:0]
 
     async def _accept(self, sock: socket.socket) -> None:
-        complained, failures = False, 0
+        complained = False
+        failures = 0
         for number in itertools.count(1):
             if number % ACCEPTS_PER_ITERATION == 0:
                 await checkpoint(line="connections")
@@ -357,7 +358,8 @@ class Listener:
                 self._slots.close_idle(asyncio.get_running_loop().time())
                 await asyncio.sleep(ACCEPT_PAUSE)
                 continue
-            complained, failures = False, 0
+            complained = False
+            failures = 0
             try:
                 self._arrived(connection, str(address[0]))
             except MemoryError:  # it must cost only this connection, for nobody else would accept the next

@@ -114,7 +114,8 @@ class TransferHandler:
             next_target = self._best_voter(leader, now, transfer.tried)
             if next_target is not None:
                 leader.transfer = transfer
-                transfer.target, transfer.sent = next_target, False
+                transfer.target = next_target
+                transfer.sent = False
                 transfer.deadline = now + self._parts.config.election_timeout_max
                 self.ask_if_ready(leader)
                 return

@@ -222,11 +222,9 @@ class Acceptor:
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     async def _take_snapshot(self, accepted: _Accepted, group: str, offer: SnapshotOffer) -> None:
-        connection, ticket, service = (
-            accepted.connection,
-            self._tickets.pop(offer.ticket, None),
-            self.services.get(group),
-        )
+        connection = accepted.connection
+        ticket = self._tickets.pop(offer.ticket, None)
+        service = self.services.get(group)
         if ticket is None or ticket.group != group or service is None:
             raise FrameError("this snapshot was not offered")
         if self._proof(connection) is not None and connection.peer_id != ticket.peer.node_id:

@@ -81,7 +81,9 @@ def _distribution_of(module: str) -> str:
 def _sources(schema: Schema, left_out: Collection[str]) -> list[bytes]:
     roots = list(dict.fromkeys(base.__module__ for each in schema.classes for base in each.__mro__))
     own_packages = {name.partition(".")[0] for name in roots}
-    names, seen, sources = list(roots), set[str](), []
+    names = list(roots)
+    seen = set[str]()
+    sources = []
     while names:
         name = names.pop()
         package = name.partition(".")[0]

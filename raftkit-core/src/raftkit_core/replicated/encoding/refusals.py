@@ -71,7 +71,9 @@ def attributes_of(error: BaseException) -> dict[str, Any] | None:
     class names of those that it holds in another form."""
     if isinstance(error, IndexRefusal) and type(error).__module__ == IndexRefusal.__module__:
         return {"index": _text(error.index)}
-    found, classes, room = dict[str, Any](), dict[str, str](), ATTRIBUTES_BYTES
+    found = dict[str, Any]()
+    classes = dict[str, str]()
+    room = ATTRIBUTES_BYTES
     for name, value in vars(error).items():
         if name.startswith(("__", "_raftkit_reason", "_raftkit_details")):
             continue

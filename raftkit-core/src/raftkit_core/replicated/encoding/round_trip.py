@@ -277,10 +277,12 @@ def _holds_set(value: Any) -> bool:
 def _in_default(given: Any, restored: defaultdict[Any, Any]) -> str | None:
     """Describe how the defaults of two ``defaultdict`` objects differ. A snapshot cannot hold a function, so the
     default of ``restored`` comes from the declaration."""
-    factory, declared = getattr(given, "default_factory", None), restored.default_factory
+    factory = getattr(given, "default_factory", None)
+    declared = restored.default_factory
     if factory is None or factory is declared:
         return None
-    default, kept = factory(), None if declared is None else declared()
+    default = factory()
+    kept = None if declared is None else declared()
     is_same = default == kept and getattr(default, "maxlen", None) == getattr(kept, "maxlen", None)
     if is_same and not (type(kept) is defaultdict and _in_default(default, kept)):
         return None

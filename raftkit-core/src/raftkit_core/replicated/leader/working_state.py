@@ -151,7 +151,8 @@ class WorkingState(State):
 
     def evict_applied(self) -> None:
         """Share the least recently used containers again, if the committed state has caught up with them."""
-        used, applied = self.used, self._unapplied.applied
+        used = self.used
+        applied = self._unapplied.applied
         for path, container in self.just_used.items():
             self._note_use(path, container, self._unapplied.kept)
         self.just_used.clear()
@@ -320,7 +321,10 @@ class WorkingState(State):
         return -len(self.typed_changes)
 
     def _record_dict(self, container: StateDict, writes: list[Action]) -> None:
-        entries, key, is_root, first = container.entries, None, not container.path, len(writes)
+        entries = container.entries
+        key = None
+        is_root = not container.path
+        first = len(writes)
         removed: list[UserValue] = []
         replaced: dict[UserValue, UserValue] = {}
         restored: dict[UserValue, UserValue] = {}
@@ -441,7 +445,9 @@ def _removals_and_additions(
 ) -> list[Step]:
     """A key that existed before, was added again, and is not among the ``removed`` has only moved."""
     steps: list[Step] = []
-    before, gone, has_moved = container.before, set(removed) if added else (), False
+    before = container.before
+    gone = set(removed) if added else ()
+    has_moved = False
     for key, stored in added.items():
         action = ADD if before[key] is ABSENT or key in gone else MOVE
         has_moved |= action == MOVE

@@ -43,7 +43,10 @@ class StateDeque(deque[UserValue], Container):
     def empty(cls, transaction: Transaction, entries: Entries, path: StatePath, seed: int, maxlen: int | None) -> Self:
         self = deque.__new__(cls)
         deque.__init__(self, (), maxlen)
-        self.transaction, self.entries, self.path, self.seed = transaction, entries, path, seed
+        self.transaction = transaction
+        self.entries = entries
+        self.path = path
+        self.seed = seed
         self.commit()
         return self
 

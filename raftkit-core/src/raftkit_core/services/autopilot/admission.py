@@ -91,16 +91,19 @@ class Admission:
             raise BadRequest("an announcement has a malformed id, name or address")
         if (problem := tags_problem(node.tags)) is not None:
             raise BadRequest(problem)
-        now, sender = self._core.clock.monotonic(), (announcement.node_id, announcement.start)
+        now = self._core.clock.monotonic()
+        sender = (announcement.node_id, announcement.start)
         if now - self._rates_since >= self._core.engine.config.election_timeout_max:
-            self._rates, self._rates_since = Counter(), now
+            self._rates = Counter()
+            self._rates_since = now
         if self._rates[sender] >= RATE_OF_ONE or self._rates.total() >= RATE_OF_ALL:
             raise Overloaded(f"{self._core.engine.config.id} gets too many announcements", hint="try again later")
         self._rates[sender] += 1
 
     def foreign(self, announcement: Announcement) -> str | None:
         """Why the announced node belongs to another cluster; None if it may belong to this one."""
-        me, other = self._identity.current, announcement
+        me = self._identity.current
+        other = announcement
         for what, theirs, mine in (("cluster name", other.cluster, me.cluster), ("group", other.group, me.group)):
             if theirs != mine:
                 return f"{other.node_id} has the {what} {theirs!r}, but {me.node_id} has {mine!r}"
@@ -220,8 +223,11 @@ class Admission:
     async def _call_back(self, received: _Received) -> None:
         """Check that the announcing process answers at its address, and no copy of it at the member's former one. The
         handshake also compares the protocol versions and the feature versions."""
-        announcement, node, peers = received.announcement, received.node, self._core.peers
-        node_id, timeout = announcement.node_id, call_timeout(self._core)
+        announcement = received.announcement
+        node = received.node
+        peers = self._core.peers
+        node_id = announcement.node_id
+        timeout = call_timeout(self._core)
         known = self._core.engine.effective.nodes.get(node_id)
         if known is not None and known.store_id == node.store_id:
             former = None if known.peer == node.peer else await peers.who_answers(node_id, known, timeout)
@@ -268,7 +274,8 @@ class Admission:
 
     def _is_disproved(self, received: _Received) -> bool:
         """Whether the member's recorded store has answered since another store was admitted under its id."""
-        engine, node_id = self._core.engine, received.announcement.node_id
+        engine = self._core.engine
+        node_id = received.announcement.node_id
         known, acked_at = engine.effective.nodes.get(node_id), engine.acked_at(node_id)
         if known is None or acked_at is None or received.refusal is not None:
             return False

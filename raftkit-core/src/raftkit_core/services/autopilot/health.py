@@ -82,9 +82,11 @@ class HealthTracker:
         engine = self._engine
         progress = (engine.progress or {}).get(member)
         if progress is None:  # the leader itself
-            acked_at, held = now, engine.state.io.flushed_log_id
+            acked_at = now
+            held = engine.state.io.flushed_log_id
         else:
-            acked_at, held = engine.acked_at(member) or float("-inf"), progress.matching
+            acked_at = engine.acked_at(member) or float("-inf")
+            held = progress.matching
         snapshot = self._snapshot_progress(member)
         receives_snapshot = snapshot != history.snapshot
         history.contact_at = now if receives_snapshot else max(history.contact_at, acked_at)

@@ -402,7 +402,8 @@ class Situation:
 
     def _obstacle(self) -> str | None:
         """What keeps the cluster from its goal when no rule applies; None if nothing does."""
-        goal, unhealthy = self.policy.voters, self._unhealthy_voters()
+        goal = self.policy.voters
+        unhealthy = self._unhealthy_voters()
         stable = self._stable_standbys()
         coming = self._describe(each for each in self.standbys() if each not in stable and not self.is_dead(each))
         if len(self.voters) > goal:

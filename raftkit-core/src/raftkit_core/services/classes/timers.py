@@ -43,7 +43,8 @@ class TimerService:
             host.while_leading(self._run, "timers")
 
     async def _run(self, leadership: Leadership) -> None:
-        applied, pause = asyncio.Event(), self._heartbeat * PAUSE_HEARTBEATS
+        applied = asyncio.Event()
+        pause = self._heartbeat * PAUSE_HEARTBEATS
         self._guard.follow(self._host.machine, leadership.term, leadership.cluster_time_ms())
         with self._host.on_applied(lambda results: applied.set()):
             while True:
@@ -71,7 +72,10 @@ class TimerService:
         Clients' commands wait behind a whole round. So rounds grow only while they take little longer than a round of
         one command, whose time is mostly that of disk and network.
         """
-        host, limit, single, has_space = self._host, 1, 0.0, True
+        host = self._host
+        limit = 1
+        single = 0.0
+        has_space = True
         due_commands = self._guard.due_commands
         while True:
             commands = await host.inspect(

@@ -190,7 +190,8 @@ class WatchedQueries:
         """Wake those whose result has changed. Returns the seconds that the queries took."""
         now = self._core.clock.monotonic
         await self._machine.settled()
-        total, began = 0.0, now()
+        total = 0.0
+        began = now()
         for waiter in waiters:
             if waiter.woken.done():
                 continue
@@ -203,7 +204,8 @@ class WatchedQueries:
             if (seconds := now() - began) > CHECK_STEP_SECONDS:
                 await checkpoint(line="watches")
                 await self._machine.settled()
-                total, began = total + seconds, now()
+                total = total + seconds
+                began = now()
         return total + now() - began
 
     def _wake(self, waiter: _Waiter) -> None:

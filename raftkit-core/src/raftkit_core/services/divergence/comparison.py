@@ -174,7 +174,8 @@ class Comparison:
         """Write to the log who was found wrong, if that has changed. A former member stays on record for a while,
         because it may come back with its data."""
         core = self._core
-        system, cluster_id = core.worker.system, self._identity.current.cluster_id or ""
+        system = core.worker.system
+        cluster_id = self._identity.current.cluster_id or ""
         if system.level(SYSTEM_MACHINE) < FOUND_WRONG_LEVEL:
             return
         before = system.found_wrong.alarms if system.found_wrong.cluster_id == cluster_id else ()
@@ -244,7 +245,8 @@ class Comparison:
         """Transfer leadership from this diverged node to a healthy voter that has no alarm. A diverged node still
         starts elections, because it may have the longest log. So it may be elected again, and must then repeat the
         transfer."""
-        engine, named = self._core.engine, {each.node for each in self._member.alarms}
+        engine = self._core.engine
+        named = {each.node for each in self._member.alarms}
         for node in self._core.in_contact():
             if node not in engine.effective.nodes or flaws(vitals := self.finding(node).vitals) or vitals.divergence:
                 continue  # a futile attempt would hold up all writes

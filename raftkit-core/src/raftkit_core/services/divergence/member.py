@@ -108,7 +108,8 @@ class Member:
 
     async def _follow_alarms(self, host: ServiceHost) -> None:
         """An alarm also begins or ends without a message: with a replay, a change of the members, or a snapshot."""
-        applied, worker = asyncio.Event(), self._core.worker
+        applied = asyncio.Event()
+        worker = self._core.worker
         while self._core.fatal is None:
             seen = worker.applied_index
             self.act_on_alarms()
@@ -137,7 +138,8 @@ class Member:
     def _of_present_stores(self, alarms: Iterable[tuple[str | None, Divergence]]) -> list[Divergence]:
         """Leave out the alarms about members whose data was replaced since. A node that catches up may still know a
         membership with its own former store."""
-        nodes, own = self._core.engine.effective.nodes, (None, self._identity.current.store_id)
+        nodes = self._core.engine.effective.nodes
+        own = (None, self._identity.current.store_id)
         return [
             each
             for store_id, each in alarms
@@ -194,7 +196,8 @@ class Member:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout / 2):
                     await worker.wait_applied(request.index)
-        index, received = min(request.index, worker.applied_index), self._of_present_stores(self._received)
+        index = min(request.index, worker.applied_index)
+        received = self._of_present_stores(self._received)
         outcome_hash = worker.history.hash_at(index)
         return StateReport(index, outcome_hash, self._digest, received, self.vitals(), self._core.disk_speed.mean)
 

@@ -48,7 +48,8 @@ def judge(alarms: Alarms, check: str, index: int, values: Mapping[NodeId, object
     """
     outvoted = {each.node for each in alarms.values() if each.is_minority}
     trusted = {node: value for node, value in values.items() if node not in outvoted}
-    alarms, majority = dict(alarms), majority_value(trusted, membership)
+    alarms = dict(alarms)
+    majority = majority_value(trusted, membership)
     if majority is None and len(agreed := {trusted[node] for node in trusted if membership.is_voter(node)}) == 1:
         majority = majority_value({node: value for node, value in values.items() if value in agreed}, membership)
     if majority is None:

@@ -236,7 +236,8 @@ class Incidents:
             errors = self._core.peers.last_error
             why = "; ".join(f"{peer}: {errors[peer]}" for peer in engine.effective.voter_ids if peer in errors)
             text = f"has had no leader for {now - self._led_at:.0f} s"
-            listed, own = engine.effective.nodes[config.id], address_of(self._network)
+            listed = engine.effective.nodes[config.id]
+            own = address_of(self._network)
             # With a leader, or with silent peers, it is probably just another spelling.
             if own is not None and listed.peer != own.peer and not why:
                 advice = moved_advice(config.id, masked(listed.peer), masked(own.peer))

@@ -261,7 +261,8 @@ class SpaceMonitor:
         core.notify(core.event(Engine.handle_trigger_purge), core.worker.applied_index)
 
     def _is_snapshot_outdated(self) -> bool:
-        worker, state_bytes = self._core.worker, self.latest.state_bytes
+        worker = self._core.worker
+        state_bytes = self.latest.state_bytes
         if self._core.engine.machine_keeps_state:
             return state_bytes is not None and self._snapshot_bytes > state_bytes + WORTH_BYTES
         return worker.applied_index > self._snapshot_index

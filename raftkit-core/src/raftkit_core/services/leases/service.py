@@ -123,7 +123,8 @@ class LeaseService:
 
     async def inspect(self, operation: InspectLease, timeout: float) -> LeaseStatus:
         """Return how long a lease has left. Raises: LeaseNotFound, QuorumNotEnough, WaitTimeout."""
-        lease_id, began = operation.lease, self._host.now()
+        lease_id = operation.lease
+        began = self._host.now()
         if operation.keys:  # any unapplied write may change those
             await self._host.leadership(timeout)
         try:
@@ -135,7 +136,8 @@ class LeaseService:
             if not (lease_id := await self._lease_of(operation.key, term, began + timeout)):
                 raise
         term.is_steady()
-        now, ttl_ms = self._host.now(), term.timers.ttl_ms(lease_id)
+        now = self._host.now()
+        ttl_ms = term.timers.ttl_ms(lease_id)
         remaining_ms = min(max(int((term.timers.deadline(lease_id) - now) * 1000), 0), ttl_ms)
         if not operation.keys:
             return LeaseStatus(lease_id, ttl_ms, remaining_ms)
@@ -247,7 +249,8 @@ class LeaseService:
         while self._host.level >= RECORDS_LEVEL and (
             page := await term.leadership.read(ListLeases(after, PAGE_LEASES), "stale", timeout=LEASE_CALL_TIMEOUT)
         ):
-            now, after = self._host.now(), page[-1].id
+            now = self._host.now()
+            after = page[-1].id
             for lease in page:
                 if lease.id not in (term.ended_while_loading or ()):
                     term.add(lease, now)

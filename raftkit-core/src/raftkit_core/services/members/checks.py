@@ -107,15 +107,18 @@ class MemberChecks:
         The wait also ends if it cannot help: if the engine will refuse the change, or the writes outpace those voters.
         """
         engine, now = self._core.engine, self._core.clock.monotonic
-        began, first_goal = now(), index_of(engine.committed)
+        began = now()
+        first_goal = index_of(engine.committed)
         first_held = self._held_by_majority(voters)
         while self._may_answer(voters):
-            goal, left = index_of(engine.committed), began + timeout - now()
+            goal = index_of(engine.committed)
+            left = began + timeout - now()
             with suppress(WaitTimeout):
                 waiting = self._wait(max(min(engine.config.election_timeout_max, left), 0.001))
                 await waiting.metrics(partial(self._has_reached, voters, goal))
                 return
-            held, waited = self._held_by_majority(voters), now() - began
+            held = self._held_by_majority(voters)
+            waited = now() - began
             is_outpaced = 0 < held - first_held <= index_of(engine.committed) - first_goal
             if is_outpaced or (held >= first_goal and waited > timeout * 2 / 3):
                 return

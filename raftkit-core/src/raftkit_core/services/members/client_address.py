@@ -30,7 +30,8 @@ class ClientAddress:
         host.run(self._run, "client-address")
 
     async def _run(self) -> None:
-        address, logged = self._network.advertised().client, None
+        address = self._network.advertised().client
+        logged = None
         while address is not None and self._core.fatal is None:  # without one, clients use the peer address
             known = self._known()
             if known is None:

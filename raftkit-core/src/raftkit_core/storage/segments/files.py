@@ -105,7 +105,8 @@ class SegmentFiles:
     def _fill(self, number: int, previous_bytes: int, needed_bytes: int) -> int:
         size = max(min(2 * previous_bytes, self._affordable_bytes()), SEGMENT_BYTES_MIN, needed_bytes)
         size += -size % SEGMENT_BYTES_MIN
-        path, zeros = self.path(number), bytes(min(size, _ZEROS_BYTES))
+        path = self.path(number)
+        zeros = bytes(min(size, _ZEROS_BYTES))
         descriptor = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
             try:

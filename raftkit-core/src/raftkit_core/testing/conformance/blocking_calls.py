@@ -26,7 +26,9 @@ def no_blocking_calls() -> Iterator[None]:
 
     Meanwhile ``localhost`` stands for 127.0.0.1 alone, where the ports of the cases are.
     """
-    thread, found, resolve = threading.get_ident(), set[str](), socket.getaddrinfo
+    thread = threading.get_ident()
+    found = set[str]()
+    resolve = socket.getaddrinfo
 
     def watch(owner: Any, name: str, blocks: Callable[..., bool]) -> None:
         real = getattr(owner, name)

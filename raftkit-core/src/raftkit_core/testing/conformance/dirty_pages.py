@@ -32,7 +32,8 @@ async def check_synced(folder: Path, write: Callable[[int, bytes], Awaitable[obj
     if not _counts_dirty_pages(folder):
         not_shown("that writes are synced, which needs Linux 6.5, and a temporary folder on a disk such as ext4")
     for number in range(WRITES):
-        marker, before = secrets.token_hex(16).encode(), files_in(folder)
+        marker = secrets.token_hex(16).encode()
+        before = files_in(folder)
         await write(number, marker)
         dirty = {path: _dirty_pages(path) for path in folder.rglob("*") if path.is_file()}  # noqa: ASYNC240
         after = files_in(folder)

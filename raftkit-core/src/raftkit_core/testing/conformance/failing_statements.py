@@ -23,7 +23,8 @@ class Statements:
     def __init__(self) -> None:
         self.failed: str | None = None
         """The statement that has failed."""
-        self._left, self._name = -1, ""
+        self._left = -1
+        self._name = ""
 
     def fail(self, number: int, name: str = "") -> None:
         """Fail the statement with this ``number``, or none if it is negative. ``name`` is a key of ``ERRORS``."""
@@ -41,7 +42,8 @@ class Statements:
 @contextmanager
 def failing_statements() -> Iterator[Statements]:
     """Watch the connections that ``sqlite3.connect`` makes in the block."""
-    statements, connect = Statements(), sqlite3.connect
+    statements = Statements()
+    connect = sqlite3.connect
 
     class Failing(sqlite3.Connection):
         def execute(self, sql: str, *more: Any) -> sqlite3.Cursor:

@@ -141,7 +141,8 @@ class ConformanceKit:
     def _maker_in(self, data_dir: Path, kind: str) -> tuple[Callable[[], Any], AdapterContext]:
         """Return a function that makes adapters of this ``kind`` with another ``data_dir``, and their context."""
         self._watched_files()
-        url, context = self._last_url(), changed(self.context(), data_dir=data_dir)
+        url = self._last_url()
+        context = changed(self.context(), data_dir=data_dir)
         if url is None:
             pytest.skip("only for adapters whose url has a relative path")
         return lambda: getattr(load_plugins(), kind)(url, context), context

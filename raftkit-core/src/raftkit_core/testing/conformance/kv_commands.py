@@ -144,7 +144,8 @@ class RandomKv:
 
     def _keys(self) -> Keys:
         choice = self._chance.choice
-        key, between = self._key(), KeyRange(choice(_SAMPLE_BOUNDS), choice((None, *_SAMPLE_BOUNDS)))
+        key = self._key()
+        between = KeyRange(choice(_SAMPLE_BOUNDS), choice((None, *_SAMPLE_BOUNDS)))
         kinds: list[Keys] = [key, KeyRange.of_prefix("a"), between]
         return choice(kinds)
 

@@ -163,14 +163,18 @@ async def compare_with_memory(machines: Sequence[RaftStateMachine], *, seed: int
     """Send random batches to the empty ``machines`` while the level rises from 1 to their highest, and now and
     then restore one from the snapshot of another. Assert that results, changes, answers, snapshots and digests are
     those of the memory machine, which gets the same commands one by one."""
-    chance, made, reference = Random(seed), RandomKv(seed), KvStateMachine()
+    chance = Random(seed)
+    made = RandomKv(seed)
+    reference = KvStateMachine()
     has_level_4 = all(each.new_in in (KV_LEVELS_4, KV_LEVELS_5) for each in machines)
     for each in reference, *machines:
         each.cluster_id_base = ID_BASE
     for number in range(batches):
-        level, start = min(1 + number // 2, RECORDS_LEVEL), made.index + 1
+        level = min(1 + number // 2, RECORDS_LEVEL)
+        start = made.index + 1
         if has_level_4 and number >= batches // 2:
-            level, made.id_base = min(max(each.new_in) for each in machines), ID_BASE
+            level = min(max(each.new_in) for each in machines)
+            made.id_base = ID_BASE
         commands = [made.command(level) for _ in range(chance.choice((1, 3, 30)))]
         queries = [made.query() for _ in range(4)]
         reference.cluster_level = level

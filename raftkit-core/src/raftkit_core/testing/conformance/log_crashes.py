@@ -174,7 +174,8 @@ class LogCrashCases(LogStorageCase):
     @pytest.mark.process
     async def test_l2_what_was_acknowledged_survives_kill_9(self) -> None:
         """Each kill comes a little later in a batch. The batch must be there whole, or its first parts (L3)."""
-        opener, log = self.opener(), Log()
+        opener = self.opener()
+        log = Log()
         with other_process(self._last_url(), self.folder) as run:
             async with opened(opener):
                 pass
@@ -218,7 +219,8 @@ class LogCrashCases(LogStorageCase):
         shape has the vote of that batch, and says whether it truncates, purges, appends and commits."""
         opener = self.opener()
         self._watched_files()
-        empty, stop = files_in(self.folder), 2 * count + 2
+        empty = files_in(self.folder)
+        stop = 2 * count + 2
         first = LogBatch(vote(2), entries=entries(1, 0, stop, payload), committed=log_id(1, 0))
         for voted, truncates, purges, appends, commits in shapes:
             start = count + 2 if truncates else stop
@@ -281,7 +283,8 @@ class LogCrashCases(LogStorageCase):
         self._skip_sqlite()
 
         async def check(number: int, has_returned: bool) -> None:
-            before, stranger = files_in(self.folder), opener()
+            before = files_in(self.folder)
+            stranger = opener()
             with pytest.raises(IdentityError):
                 await stranger.open(context("n2"))
             await stranger.close()
@@ -309,7 +312,8 @@ class LogCrashCases(LogStorageCase):
                     await crashes.during(0, partial(write, storage, batch))
 
         async def check(number: int, has_returned: bool) -> None:
-            midway, holder = files_in(self.folder), opener()
+            midway = files_in(self.folder)
+            holder = opener()
             await holder.open(context())
             try:
                 idle = files_in(self.folder)
@@ -337,9 +341,11 @@ class LogCrashCases(LogStorageCase):
     @pytest.mark.process  # no process, but too slow for every run
     async def test_l1_an_opener_that_overlaps_the_end_of_the_holder_sees_all_it_wrote(self) -> None:
         """The opener pauses at each file operation in turn, while the holder compacts, appends and closes."""
-        opener, loop = self.opener(), asyncio.get_running_loop()
+        opener = self.opener()
+        loop = asyncio.get_running_loop()
         self._watched_files()
-        empty, later = files_in(self.folder), LogBatch(vote(5))
+        empty = files_in(self.folder)
+        later = LogBatch(vote(5))
         last = LogBatch(vote(4), purge_upto=log_id(2, 9), entries=entries(4, 12, 14))
         expected = Log().during(_megabytes())[-1].during(last)[-1]
 
@@ -383,7 +389,8 @@ class LogCrashCases(LogStorageCase):
             pytest.skip("SQLite repairs its files itself, and has no checksums for its own structures")
 
     async def test_l2_a_crash_while_the_identity_is_saved_leaves_the_old_or_the_new_one(self) -> None:
-        opener, batch = self.opener(), Log().next_batch()
+        opener = self.opener()
+        batch = Log().next_batch()
         with self._watched_files() as files:
             crashes = CrashStates(files)
             async with opened(opener) as storage:
@@ -406,7 +413,9 @@ class LogCrashCases(LogStorageCase):
     async def test_l6_a_write_that_waits_for_the_disk_is_not_left_behind(self, ending: str) -> None:
         """The caller is cancelled, or the store is closed (L11), while a thread syncs."""
         opener, syncing, (batches, states) = self.opener(), threading.Event(), _batches_after(Log(), 1)
-        synced, storage, second = threading.Event(), opener(), opener()
+        synced = threading.Event()
+        storage = opener()
+        second = opener()
 
         def slowly(descriptor: int | None) -> None:
             if ending == "open cancelled" and descriptor is not None and stat.S_ISDIR(os.fstat(descriptor).st_mode):
@@ -452,7 +461,8 @@ class LogCrashCases(LogStorageCase):
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_l8_entries_that_stay_can_be_read_at_every_step_of_a_write(self) -> None:
-        opener, loop = self.opener(), asyncio.get_running_loop()
+        opener = self.opener()
+        loop = asyncio.get_running_loop()
         self._watched_files()
         reads: list[concurrent.futures.Future[list[Entry]]] = []
 
@@ -508,11 +518,13 @@ class LogCrashCases(LogStorageCase):
             "truncate": LogBatch(vote(4), 11, entries=entries(4, 11, 12)),
             "purge": LogBatch(purge_upto=log_id(2, 9)),
         }[what]
-        opener, later = self.opener(), LogBatch(vote(5))
+        opener = self.opener()
+        later = LogBatch(vote(5))
         self._watched_files()
         async with opened(opener) as storage:
             await write(storage, _megabytes())
-        image, states = files_in(self.folder), Log().during(_megabytes())[-1].during(batch)
+        image = files_in(self.folder)
+        states = Log().during(_megabytes())[-1].during(batch)
         for number in range(OPERATIONS_MAX):
             put_back(self.folder, image)
             with self._watched_files() as files:
@@ -538,7 +550,8 @@ class LogCrashCases(LogStorageCase):
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_l1_whichever_file_operation_fails_in_open_the_store_stays_whole_and_free(self) -> None:
-        opener, batch = self.opener(), Log().next_batch()
+        opener = self.opener()
+        batch = Log().next_batch()
         self._watched_files()
         async with opened(opener) as storage:
             await write(storage, batch)
@@ -557,7 +570,8 @@ class LogCrashCases(LogStorageCase):
     @pytest.mark.process  # no process, but too slow for every run
     async def test_l2_a_long_log_is_whole_after_each_large_append_truncation_and_purge(self) -> None:
         """Its counts and sizes are beyond the pages, buffers and files that stores usually have."""
-        opener, expected = self.opener(), list[Entry]()
+        opener = self.opener()
+        expected = list[Entry]()
         small = [entry(1, index, b"%d" % index) for index in range(20, 70_020)]
         for batch in (
             LogBatch(vote(1), entries=[*entries(1, 0, 20, b"m" * 2**20), *small]),
@@ -581,7 +595,8 @@ class LogCrashCases(LogStorageCase):
             is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
             return real(descriptor, memoryview(data)[: max(len(data) // 2, 4096)] if is_file else data, *offset)
 
-        opener, batch = self.opener(), LogBatch(entries=entries(1, 0, 3, bytes(range(251)) * 40))
+        opener = self.opener()
+        batch = LogBatch(entries=entries(1, 0, 3, bytes(range(251)) * 40))
         self._watched_files()
         allowed = Log().during(batch)
         async with opened(opener) as storage:
@@ -621,7 +636,8 @@ class LogCrashCases(LogStorageCase):
         spared, because damage there may look like a write that a crash has cut short."""
         opener = self.opener()
         self._watched_files()
-        images, count = [files_in(self.folder)], len(earlier.entries)
+        images = [files_in(self.folder)]
+        count = len(earlier.entries)
         for batch in (LogBatch(), earlier, LogBatch(entries=entries(2, count, count + 2))):
             async with opened(opener) as storage:
                 await write(storage, batch)

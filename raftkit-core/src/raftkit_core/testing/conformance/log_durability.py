@@ -156,7 +156,8 @@ class LogDurabilityCases(LogStorageCase):
     @pytest.mark.parametrize("turns", [0, 1, 3])
     async def test_l6_a_cancelled_save_of_the_identity_leaves_the_old_or_the_new_one(self, turns: int) -> None:
         opener = self.opener()
-        old, new = identity(), identity_with_lease(900)
+        old = identity()
+        new = identity_with_lease(900)
         async with opened(opener) as storage:
             await cancelled_after(turns, storage.save_identity(new))
         again = opener()

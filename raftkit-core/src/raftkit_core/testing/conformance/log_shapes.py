@@ -309,7 +309,10 @@ class LogShapeCases(LogStorageCase):
 
     async def _check_lives(self, random: Random, lives: list[list[str]]) -> None:
         """Take the steps of each life on one handle and on a model, and then cut the power if that is possible."""
-        opener, saved, term, model = self.opener(), identity(), 1, MemoryLogStorage(MemoryDisk())
+        opener = self.opener()
+        saved = identity()
+        term = 1
+        model = MemoryLogStorage(MemoryDisk())
         await model.open(context())
         async with opened(opener):
             pass

@@ -188,7 +188,8 @@ class LogStorageConformance(
     @pytest.mark.parametrize("start", [2**31 - 3, JUMPED, 2**53 - 10])
     async def test_l2_indexes_and_terms_of_sixteen_digits_are_exact(self, start: int) -> None:
         """After a restore or a recovery, the log of a cluster continues at an index of 16 digits."""
-        opener, term = self.opener(), start + 1
+        opener = self.opener()
+        term = start + 1
         written = entries(term, start, start + 6)
         async with opened(opener) as storage:
             await write(storage, LogBatch(vote=vote(term), purge_upto=log_id(1, start - 1)))

@@ -181,7 +181,8 @@ class Step(msgspec.Struct, frozen=True):
 
     async def perform(self, machine: RaftStateMachine) -> list[bytes]:
         """Returns the encoded results, or the messages of refusals."""
-        state, codec = self.applied_state(), machine.codec
+        state = self.applied_state()
+        codec = machine.codec
         if self.snapshot is not None:
             meta = meta_at(self.start + len(self.commands) - 1, state.membership)
             await machine.restore_all(meta, stream(self.snapshot), state.records)

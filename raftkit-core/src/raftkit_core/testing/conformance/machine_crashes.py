@@ -45,7 +45,8 @@ class MachineCrashCases(StateMachineCase):
     async def _script(self, count: int, write: str = "apply") -> Script:
         """Run ``count`` steps on a machine of its own. With ``write="restore"``, each step of the script restores the
         snapshot that this machine had after the step."""
-        script, commands = Script(), self.commands(count * ENTRIES_PER_BATCH)
+        script = Script()
+        commands = self.commands(count * ENTRIES_PER_BATCH)
         async with self.opened(self.opener()) as machine:
             script.states.append((AppliedState(), await fingerprint(machine)))
             for at in range(0, len(commands), ENTRIES_PER_BATCH):
@@ -91,7 +92,8 @@ class MachineCrashCases(StateMachineCase):
     @pytest.mark.parametrize("write", ["apply", "restore"])
     async def test_m5_what_was_confirmed_survives_a_power_loss(self, write: str) -> None:
         self._durable_opener()
-        script, opener = await self._script(2, write), self.opener()
+        script = await self._script(2, write)
+        opener = self.opener()
         for done, step in enumerate(script.steps, 1):
             with self.power() as power:
                 async with self.opened(opener) as machine:
@@ -121,7 +123,8 @@ class MachineCrashCases(StateMachineCase):
     @pytest.mark.parametrize("write", ["apply", "restore"])
     async def test_m5_a_killed_process_leaves_data_position_and_records_of_one_batch(self, write: str) -> None:
         """Each kill comes a little later in a write."""
-        opener, at = self._durable_opener(), 0
+        opener = self._durable_opener()
+        at = 0
         with other_process(self._last_url(), self.folder) as run:
             script = await self._script(KILLS * KILLED_STEPS, write)
             for kill in range(KILLS):
@@ -141,7 +144,8 @@ class MachineCrashCases(StateMachineCase):
         script, applied = await self._script(3, write), await self._script(3)
         async with self.opened(opener) as machine:
             await script.steps[0].perform(machine)
-        image, step = files_in(self.folder), script.steps[1]
+        image = files_in(self.folder)
+        step = script.steps[1]
         for number, name in product(range(STATEMENTS_MAX), ERRORS):
             put_back(self.folder, image)
             with failing_statements() as statements:
@@ -153,7 +157,8 @@ class MachineCrashCases(StateMachineCase):
                         return None if number else pytest.skip("this machine does not write through sqlite3")
                     at = 1 if isinstance(first, BaseException) else 2
                     [second] = await asyncio.gather(applied.steps[at].perform(machine), return_exceptions=True)
-            failed, has_stopped = f"after {name} at {statements.failed[:80]!r}", isinstance(second, StorageError)
+            failed = f"after {name} at {statements.failed[:80]!r}"
+            has_stopped = isinstance(second, StorageError)
             is_right = first == (script.results[1] if write == "apply" else []) or isinstance(first, StorageError)
             assert is_right, f"the outcome is {first!r} {failed}"
             assert has_stopped or (second == script.results[at] and (at, write) != (1, "apply")), f"it goes on {failed}"

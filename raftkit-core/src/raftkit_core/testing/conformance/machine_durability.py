@@ -214,7 +214,8 @@ class MachineDurabilityCases(StateMachineCase):
 
     @pytest.mark.parametrize("turns", [1, 3])
     async def test_m5_a_cancelled_batch_is_stored_whole_or_not_at_all(self, turns: int) -> None:
-        opener, batch = self._durable_opener(), batch_of(1, self.commands(50))
+        opener = self._durable_opener()
+        batch = batch_of(1, self.commands(50))
         async with self.opened(opener) as machine:
             await cancelled_after(turns, apply(machine, batch))
         async with self.opened(opener) as again, self.opened(self.opener()) as other:
@@ -259,7 +260,8 @@ class MachineDurabilityCases(StateMachineCase):
     @pytest.mark.parametrize(("node_id", "group"), [("n2", "default"), ("n1", "other")])
     async def test_m9_the_state_of_another_node_or_group_is_refused_untouched(self, node_id: str, group: str) -> None:
         """The owner stays the same when a snapshot of another node is restored."""
-        opener, source = self._durable_opener(), self.opener()
+        opener = self._durable_opener()
+        source = self.opener()
         async with self.opened(source, self._changed_context(source, node_id=node_id, group=group)) as other:
             await apply(other, batch_of(1, self.commands(20)))
             chunks = await chunks_of(other)
@@ -308,7 +310,8 @@ class MachineDurabilityCases(StateMachineCase):
 
     @pytest.mark.parametrize("write", ["apply", "restore"])
     async def test_m10_a_failed_write_stops_the_machine_and_leaves_nothing_half_done(self, write: str) -> None:
-        opener, records = self._durable_opener(), {b"s%d" % number: b"x" * 50 for number in range(1000)}
+        opener = self._durable_opener()
+        records = {b"s%d" % number: b"x" * 50 for number in range(1000)}
         async with self.opened(opener) as machine:
             empty = await chunks_of(machine)
             await apply(machine, batch_of(1, self.commands(10), records=[(b"a", b"1")]))

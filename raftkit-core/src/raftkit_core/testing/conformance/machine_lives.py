@@ -71,7 +71,9 @@ class History:
             await self._restore(event, machine, random.choice([at for at in range(STEPS - 3) if at != self.at]))
 
     async def _restore(self, event: str, machine: RaftStateMachine, to: int) -> None:
-        whole, state, asked = b"".join(self.snapshots[to]), self.steps[to].applied_state(), []
+        whole = b"".join(self.snapshots[to])
+        state = self.steps[to].applied_state()
+        asked = []
 
         async def chunks() -> AsyncIterator[bytes]:
             yield whole[:-1]
@@ -102,8 +104,12 @@ class MachineLifeCases(StateMachineCase):
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m5_every_promise_holds_after_whatever_has_happened_before(self) -> None:
         """Each life has two events, and is ended by a power loss if that is possible, at once or after a batch."""
-        opener, random, commands = self.opener(), Random(0), self.commands(STEPS * ENTRIES_PER_BATCH)
-        history, is_durable, context = History([]), opener().durable, self.context_of(opener)
+        opener = self.opener()
+        random = Random(0)
+        commands = self.commands(STEPS * ENTRIES_PER_BATCH)
+        history = History([])
+        is_durable = opener().durable
+        context = self.context_of(opener)
         with suppress(pytest.skip.Exception):
             history = History(self.queries())
         with suppress(pytest.skip.Exception):

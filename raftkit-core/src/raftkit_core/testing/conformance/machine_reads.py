@@ -74,7 +74,8 @@ class MachineReadCases(StateMachineCase):
         async with self.opened(self.opener()) as machine:
             await _digest(machine)
             await apply_all(machine, batches_of(base, 1000))
-            chunks, seen = await chunks_of(machine), dict[str, tuple[int, bytes]]()
+            chunks = await chunks_of(machine)
+            seen = dict[str, tuple[int, bytes]]()
             for number, commands in enumerate([variants[0], variants[0], *variants], -2):
                 await machine.restore_all(meta_at(MANY_COMMANDS), stream(chunks), {})
                 await apply(machine, batch_of(MANY_COMMANDS + 1, commands))
@@ -107,7 +108,8 @@ class MachineReadCases(StateMachineCase):
     # --- M8: queries --------------------------------------------------------------------------------------------------
 
     async def test_m8_answers_follow_batches_and_restores_and_change_nothing(self) -> None:
-        queries, commands = self.queries(), self.commands(40)
+        queries = self.queries()
+        commands = self.commands(40)
         async with self.opened(self.opener()) as asked, self.opened(self.opener()) as other:
             await answers(asked, queries)  # fills any cache
             for machine in (asked, other):
@@ -122,7 +124,8 @@ class MachineReadCases(StateMachineCase):
             assert await answers(asked, queries) == expected
 
     async def test_m8_a_snapshot_that_is_being_read_does_not_make_answers_old(self) -> None:
-        queries, batch = self.queries(), batch_of(1, self.commands(20))
+        queries = self.queries()
+        batch = batch_of(1, self.commands(20))
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             view = await capture(machine)
             for each in (machine, other):
@@ -132,12 +135,14 @@ class MachineReadCases(StateMachineCase):
                 pass
 
     async def test_m8_a_query_does_not_see_an_unfinished_restore(self) -> None:
-        queries, commands = self.queries(), self.commands(60)
+        queries = self.queries()
+        commands = self.commands(60)
         asked: list[asyncio.Task[list[Any]]] = []
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as source:
             await apply(machine, batch_of(1, commands[:20]))
             await apply(source, batch_of(1, commands))
-            expected, whole = await answers(machine, queries), await snapshot_of(source)
+            expected = await answers(machine, queries)
+            whole = await snapshot_of(source)
 
             async def interrupted() -> AsyncIterator[bytes]:
                 for chunk in (whole[:-1], whole[-1:]):
@@ -151,7 +156,8 @@ class MachineReadCases(StateMachineCase):
             assert await asyncio.gather(*asked) == [expected, expected]
 
     async def test_m8_a_query_does_not_see_half_a_batch(self) -> None:
-        queries, commands = self.queries(), self.commands(300)
+        queries = self.queries()
+        commands = self.commands(300)
         async with self.opened(self.opener()) as machine:
             before = await answers(machine, queries)
             seen: list[list[Any]] = []
@@ -169,7 +175,8 @@ class MachineReadCases(StateMachineCase):
     # --- M3, M4: a state of several chunks ----------------------------------------------------------------------------
 
     async def test_m3_a_large_state_comes_in_chunks_of_one_moment_and_is_restored_whole(self) -> None:
-        large, more = self.large_commands(), self.commands(20)
+        large = self.large_commands()
+        more = self.commands(20)
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             await apply(machine, batch_of(1, large))
             expected, view = await fingerprint(machine), await capture(machine)
@@ -225,7 +232,8 @@ class MachineReadCases(StateMachineCase):
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m3_a_snapshot_of_thousands_of_rows_gives_the_answers_of_its_moment(self) -> None:
-        queries, commands = self.queries(), self.commands(MANY_COMMANDS)
+        queries = self.queries()
+        commands = self.commands(MANY_COMMANDS)
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             await apply_all(machine, batches_of(commands, 1000))
             expected, view = await answers(machine, queries), await capture(machine)

@@ -76,7 +76,9 @@ class MachineSyncCases(MachineCrashCases):
     @pytest.mark.parametrize("last", ["sync", "restore", "close"])
     async def test_m13_a_power_loss_leaves_every_batch_before_the_last_sync(self, last: str) -> None:
         await self._deferring_opener()
-        script, restored, opener = await self._script(5), await self._script(3, "restore"), self.opener()
+        script = await self._script(5)
+        restored = await self._script(3, "restore")
+        opener = self.opener()
         with self.power() as power:
             async with self.opened(opener) as machine:
                 sync = _deferred(machine)
@@ -127,7 +129,9 @@ class MachineSyncCases(MachineCrashCases):
 
     async def test_m13_batches_and_restores_may_overlap_a_sync(self) -> None:
         await self._deferring_opener()
-        script, restored, opener = await self._script(6), await self._script(4, "restore"), self.opener()
+        script = await self._script(6)
+        restored = await self._script(4, "restore")
+        opener = self.opener()
         async with self.opened(opener) as machine, within(WRITE_S, "a sync ends"):
             sync = _deferred(machine)
             for number, step in enumerate(script.steps):

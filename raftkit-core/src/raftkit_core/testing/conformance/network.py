@@ -329,7 +329,8 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
                 await pending
 
     async def test_t3_a_heartbeat_does_not_wait_for_the_installation_of_a_snapshot(self) -> None:
-        request, gate = announced(b"s"), future()
+        request = announced(b"s")
+        gate = future()
         async with self.pair() as p:
             p.service.reactions["install_snapshot"] = lambda request: gate
             sending = asyncio.ensure_future(p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG))
@@ -342,7 +343,8 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
     async def test_t3_a_heartbeat_does_not_wait_for_a_snapshot(self) -> None:
         async with self.pair() as p:
             content = b"s" * 300_000
-            source, gate = BytesSource(announced(content).meta, content), asyncio.Event()
+            source = BytesSource(announced(content).meta, content)
+            gate = asyncio.Event()
 
             async def wait_in_the_middle(offset: int) -> None:
                 if offset:
@@ -517,7 +519,8 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
     @pytest.mark.process  # no process, but not worth every run
     async def test_t1_each_client_reaches_the_node_and_the_address_that_it_was_made_for(self) -> None:
         """The node moves and moves back, while something still answers in its name at the other address."""
-        request, moved = announced(b"s"), RecordingService("n2", store_id="5a" * 16)
+        request = announced(b"s")
+        moved = RecordingService("n2", store_id="5a" * 16)
         async with self.pair() as p, AsyncExitStack() as stack:
             stack.push_async_callback((other := self.factory("n2")).close)
             with suppress(AddressInUse):

@@ -79,7 +79,8 @@ async def until(condition: Callable[[], object], expected: str = "what was sent 
 
 async def until_steady(measure: Callable[[], object]) -> None:
     """Wait until ``measure`` stays the same for 30 turns of the event loop, however slow the machine is."""
-    last, turns = measure(), 0
+    last = measure()
+    turns = 0
     while turns < 30:
         await asyncio.sleep(0.005)
         last, turns = measure(), turns + 1 if measure() == last else 0

@@ -78,7 +78,8 @@ class NetworkConnectionCases(NetworkServingCases):
     async def _relayed(self) -> AsyncIterator[tuple[Pair, Relay]]:
         """Make a pair whose two channels are connected through a relay."""
         async with self.pair() as p:
-            address, relay = urlsplit(p.address.peer), None
+            address = urlsplit(p.address.peer)
+            relay = None
             try:
                 if address.hostname and is_loopback(address.hostname) and address.port:
                     relay = Relay(address.hostname.replace("localhost", "127.0.0.1"), address.port)
@@ -103,7 +104,8 @@ class NetworkConnectionCases(NetworkServingCases):
 
     async def _first_lines(self, p: Pair, relay: Relay) -> dict[str, bytes]:
         """Return how each kind of connection begins: its first line, or else its first bytes."""
-        request, wires = announced(b"s"), {"call": relay.wires[-1]}
+        request = announced(b"s")
+        wires = {"call": relay.wires[-1]}
         await p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG)
         wires["snapshot"] = relay.wires[-1]
         with suppress(pytest.skip.Exception):
@@ -377,7 +379,8 @@ class NetworkConnectionCases(NetworkServingCases):
             lines = dict.fromkeys((await self._first_lines(p, relay)).values())
             garbled = [line + b"\0\0\0\1\xc1" for line in lines]
             texts = [b"", b"\xff\xfe \0 x\n", opening[:-1], opening, *lines, *garbled]
-            crowd, before = STRANGERS if _may_open_files() else 1, len(resources(self.folder))
+            crowd = STRANGERS if _may_open_files() else 1
+            before = len(resources(self.folder))
             for said, leave in product(texts, [reset, asyncio.StreamWriter.close]):
                 for _ in range(STRANGERS // crowd):
                     with ExitStack() as stack:
@@ -398,7 +401,8 @@ class NetworkConnectionCases(NetworkServingCases):
         if not _may_open_files():
             not_shown(f"what a crowd of strangers does, because it needs ulimit -n {3 * STRANGERS}")
         async with self._relayed() as (p, relay):
-            opening, gate = max((wire.opening for wire in relay.wires), key=len), future()
+            opening = max((wire.opening for wire in relay.wires), key=len)
+            gate = future()
             writers: list[asyncio.StreamWriter] = []
             texts = {
                 "nothing": b"",

@@ -110,7 +110,8 @@ class NetworkServingCases(NetworkCase):
 
     async def test_t7_a_group_stops_without_the_others_and_can_be_served_again(self) -> None:
         async with self.pair() as p:
-            other, gate = RecordingService("n2", group="other"), future()
+            other = RecordingService("n2", group="other")
+            gate = future()
             other.reactions["append_entries"] = lambda request: gate
             p.service.reactions["append_entries"] = lambda request: future()
             await p.target.serve("other", other)
@@ -178,7 +179,8 @@ class NetworkServingCases(NetworkCase):
     async def test_t7_strangers_disturb_neither_peers_nor_closing(self) -> None:
         """They connect to the port of the case's own transport: one stays silent, others send what is not a message."""
         async with self.pair() as p:
-            address, strangers = urlsplit(p.address.peer), []
+            address = urlsplit(p.address.peer)
+            strangers = []
             if not is_loopback(address.hostname) or not address.port:
                 pytest.skip("this transport has no port on this host")
             try:
@@ -234,7 +236,8 @@ class NetworkServingCases(NetworkCase):
         async with self.pair() as p:  # a library may set up something for the whole process
             await p.net.hello(LONG)
         await asyncio.sleep(0)
-        before, request = resources(self.folder), announced(b"s" * 1000)
+        before = resources(self.folder)
+        request = announced(b"s" * 1000)
         async with self.pair() as p:
             await p.net.heartbeat(BEAT, LONG)
             await p.net.install_snapshot(request, BytesSource(request.meta, b"s" * 1000), LONG)

@@ -52,7 +52,8 @@ PATIENT = 2.0
 
 def _hurried_clock() -> Callable[[], Awaitable[None]]:
     """Return a function that puts the clock of asyncio's own event loop forward by a quarter of a second."""
-    loop, skew = asyncio.get_running_loop(), 0.0
+    loop = asyncio.get_running_loop()
+    skew = 0.0
     if isinstance(loop, asyncio.BaseEventLoop) and not isinstance(loop, VirtualTimeLoop):
         real = loop.time
         vars(loop)["time"] = lambda: real() + skew
@@ -198,9 +199,11 @@ class NetworkSnapshotCases(NetworkCase):
             await self._take_a_minute(is_hurried=False)
 
     async def _take_a_minute(self, *, is_hurried: bool) -> None:
-        content, hurry = bytes(70 * 64 * 1024), _hurried_clock()
+        content = bytes(70 * 64 * 1024)
+        hurry = _hurried_clock()
         request = announced(content)
-        slow, done = BytesSource(request.meta, content), InstallSnapshotResponse("s", SAMPLE_VOTE)
+        slow = BytesSource(request.meta, content)
+        done = InstallSnapshotResponse("s", SAMPLE_VOTE)
         slow.before_chunk = lambda offset: asyncio.sleep(1)  # 64 KiB a second
 
         async def stalls(net: RaftNetwork) -> None:

@@ -336,7 +336,8 @@ class SnapshotStorageConformance(ConformanceKit):
 
     async def test_n3_what_a_restart_leaves_of_a_receive_is_a_beginning_of_it(self) -> None:
         """A store may discard an interrupted download, but what it keeps must be a prefix of the received bytes."""
-        opener, meta = self.opener(), snapshot_meta(9, "bb-09")
+        opener = self.opener()
+        meta = snapshot_meta(9, "bb-09")
         data = await container(meta, b"s" * 5000)
         async with self.opened(opener) as storage:
             await self._partly(storage, "bb-09", data[:2000])
@@ -376,7 +377,8 @@ class SnapshotStorageConformance(ConformanceKit):
         "fault", ["cut short", "a bit flipped", "bytes behind the end", "empty", "another size", "another digest"]
     )
     async def test_n3_bytes_that_do_not_fit_are_refused_and_change_nothing(self, fault: str) -> None:
-        opener, meta = self.opener(), snapshot_meta(9, "bb-09")
+        opener = self.opener()
+        meta = snapshot_meta(9, "bb-09")
         data = await container(meta, b"s" * 5000)
         announced = promised(meta, data)
         middle = len(data) // 2

@@ -145,7 +145,8 @@ class StateMachineConformance(
         async with self.opened(self.opener()) as machine:
             if isinstance(machine, SimpleStateMachine):
                 return  # the node copies its results
-            encode, found = machine.codec.encode_result, []
+            encode = machine.codec.encode_result
+            found = []
             for index, command in enumerate(self.commands(100), 1):
                 [result] = await apply(machine, batch_of(index, [command]))
                 if not isinstance(result, Exception):
@@ -376,7 +377,8 @@ class StateMachineConformance(
             assert await fingerprint(machine) == await fingerprint(fresh)
 
     async def test_m4_a_restore_that_is_cancelled_between_chunks_leaves_the_old_state(self) -> None:
-        source, is_read = await self._snapshot_of(self.commands(100)), asyncio.Event()
+        source = await self._snapshot_of(self.commands(100))
+        is_read = asyncio.Event()
 
         async def stalling() -> AsyncIterator[bytes]:
             for chunk in source:

@@ -113,7 +113,8 @@ def _agrees_with_time(versions: list[_Version], of_absence: list[Operation]) -> 
         version = versions[position]
         ends = [_end(each) for each in (*version.observers, *([version.maker] if version.maker is not None else []))]
         limits[position] = min([limits[position + 1], *ends])
-    moment, absent = -INFINITY, 0
+    moment = -INFINITY
+    absent = 0
     for position, version in enumerate(versions):
         if version.maker is not None:
             moment = max(moment, version.maker.called)

@@ -82,7 +82,8 @@ def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> 
             continue
         seen.add(state)
         if len(frames) > furthest:
-            furthest, entered = len(frames), set()
+            furthest = len(frames)
+            entered = set()
         if len(frames) == furthest:
             entered.add(version)
         frames.append(_end_states(segments[len(frames)], unknown, version, used, left))
@@ -285,9 +286,11 @@ def _end_states(
                 for lifted in (entry, entry + count):
                     previous, following = before[lifted], followers[lifted]
                     followers[previous], before[following] = following, previous
-                entry, alternatives = followers[head], None
+                entry = followers[head]
+                alternatives = None
                 continue
-            entry, alternatives = followers[entry], None
+            entry = followers[entry]
+            alternatives = None
             continue
         # Reached a return whose call is not placed, or the end: undo the last placement and try the next choice.
         if not stack:

@@ -120,7 +120,8 @@ class _Slot:
     def key(self, limit: int) -> str:
         self._count += 1
         if self._count > limit:
-            self._generation, self._count = self._generation + 1, 1
+            self._generation = self._generation + 1
+            self._count = 1
         return f"{self._name}.{self._generation}"
 
 
@@ -173,7 +174,8 @@ class _Run:
     ) -> bool:
         """Run and record one operation. Returns whether the cluster responded."""
         before = seen.get(key)
-        begin, now = self._history.call, self._clock
+        begin = self._history.call
+        now = self._clock
         sent: Awaitable[Any]
         if kind == "get":
             consistency = self._workload.consistency

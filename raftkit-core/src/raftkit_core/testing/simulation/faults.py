@@ -69,7 +69,8 @@ class FaultPlayer(SimOperator):
         await self.missed_rejoin.finish()
         await self.stop()
         self.sim.heal()
-        self.weather, self.disks = Weather(), Disks()
+        self.weather = Weather()
+        self.disks = Disks()
         self.set_weather()
         self.calm_disks()
         for node in self.sim.ids:
@@ -150,7 +151,8 @@ class FaultPlayer(SimOperator):
             case "storm":
                 self._storm(action, random)
             case "slow_disk":
-                disk.at_once, disk.latency = 0.0, (0.05, random.choice((0.2, 1.0, 3.0)))
+                disk.at_once = 0.0
+                disk.latency = (0.05, random.choice((0.2, 1.0, 3.0)))
                 self._later(action, self.calm_disks)
             case "hang_disk":
                 disk.hung = True
@@ -191,7 +193,8 @@ class FaultPlayer(SimOperator):
 
         Sometimes the disk of one of those other nodes also hangs, until shortly after the partition has healed.
         """
-        sim, self._deposed = self.sim, node
+        sim = self.sim
+        self._deposed = node
         companions = random.sample([each for each in sim.ids if each != node], self._companions(random))
         sim.partition([node, *companions], [each for each in sim.ids if each != node and each not in companions])
         self._later(action, sim.heal)

@@ -54,7 +54,9 @@ class LockRules:
         for request in self._requests:
             request.id = new_ids[request.id[0]], request.id[1]
             self._trace.seen("restore.keeps_a_lock")
-        self._cluster, self._base, self.index = "", max(self._base + applied_index - index, 0), index
+        self._cluster = ""
+        self._base = max(self._base + applied_index - index, 0)
+        self.index = index
         return new_ids
 
     def entered(self, request_id: LockRequestId, command: Enter, index: int) -> None:

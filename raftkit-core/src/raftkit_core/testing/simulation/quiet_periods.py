@@ -50,15 +50,18 @@ def with_quiet_periods(
     draw.shuffle(lengths)
     # The last quarter has none, so that there is time for its consequences. The first may come before any fault.
     moments = sorted(max(draw.uniform(-0.15, 0.75), 0.0) * seconds for _ in lengths)
-    periods, added_s = [], 0.0
+    periods = []
+    added_s = 0.0
     for moment, length in zip(moments, lengths, strict=True):
-        begin_s, spread_s = moment + added_s, draw.choice((0.0, 0.0, 1.0, 2.0))
+        begin_s = moment + added_s
+        spread_s = draw.choice((0.0, 0.0, 1.0, 2.0))
         moved = []
         for action in actions:
             after_s = action.at_s - begin_s
             is_spread = after_s < spread_s and action.kind not in requests
             delay_s = 0.0 if after_s < 0 else length * after_s / spread_s if is_spread else length
             moved.append(msgspec.structs.replace(action, at_s=round(action.at_s + delay_s, 3)))
-        actions, added_s = moved, added_s + length
+        actions = moved
+        added_s = added_s + length
         periods.append(QuietPeriod(round(begin_s, 3), round(begin_s + length, 3)))
     return sorted(actions, key=lambda action: action.at_s), round(seconds + added_s, 3), periods

@@ -304,9 +304,11 @@ def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> R
 def _plan_autopilot(draw: Random, seed: int, kind: str, seconds: float) -> RuntimeScenario:
     """Autopilot acts only after seconds. So the faults last longer, and few clients and heartbeats keep a run cheap."""
     spares = draw.choice((0, 1, 2, 2, 2, 3))
-    longest_s, settings = 7.0, {}
+    longest_s = 7.0
+    settings = {}
     if kind == "soundness":  # a quota makes the nodes measure their space
-        seconds, longest_s = 3 * seconds, 12.0
+        seconds = 3 * seconds
+        longest_s = 12.0
         settings = {"on_divergence": draw.choice(("auto", "alarm")), "max_state_bytes": 2**40}
     faults, _, disks = plan_faults(draw, kind, [f"n{number}" for number in range(1, 4 + spares)], seconds)
     if kind == "soundness":  # with too many faults at once, nothing is committed or compared

@@ -279,7 +279,8 @@ class SimCopies:
 
         Raises: the errors of :meth:`Raft.start`, after removing the copy again.
         """
-        sim, process = self._sim, copy_of(node_id)
+        sim = self._sim
+        process = copy_of(node_id)
         assert process not in sim.disks, f"{node_id} has a copy already"
         sim.trace.event("fault", node_id, ("copy", takes_address))
         image = sim.disk(node_id).image() if image is None else image
@@ -303,7 +304,8 @@ class SimCopies:
         that, let the other process go on as the node, and return True. If that process lacks entries that the node had
         acknowledged, the cluster rejects it too. Then wipe the node's disk and return False: the node must rejoin.
         """
-        sim, copy = self._sim, copy_of(node_id)
+        sim = self._sim
+        copy = copy_of(node_id)
         config = sim.config
         limit = STOPS_WITHIN * (config.leader_lease_ms + config.election_timeout_max_ms) / 1000
         try:
@@ -334,7 +336,8 @@ class SimCopies:
         It will if the surviving process lacks entries that the stopped process acknowledged, or if a leader has already
         noticed that this member's log went backwards.
         """
-        sim, copy = self._sim, copy_of(node_id)
+        sim = self._sim
+        copy = copy_of(node_id)
         left, other = (copy, node_id) if sim.is_up(copy) else (node_id, copy)
         acknowledged = max(sim.oracle.acks.get(other, {}).values(), default=-1)
         seen = [(sim.inside(node).engine.progress or {}).get(node_id) for node in sim.running]
@@ -346,7 +349,8 @@ class SimCopies:
 
         If ``process`` is the second process, the node is restarted with the contents of the copied disk.
         """
-        sim, node_id = self._sim, member_of(process)
+        sim = self._sim
+        node_id = member_of(process)
         had_address, copy = node_id in self._sim.redirected, copy_of(node_id)
         sim.trace.event("fault", node_id, ("keep", process))
         if copy in sim.processes:

@@ -125,7 +125,8 @@ class SimLocks:
                     sim.oracle.breach("S35", "", f"{client.name} gets {held!r}, and {self._inside[slot]} goes on")
                 if held.slot >= capacity or held.token <= self._tokens.get(slot, 0):
                     sim.oracle.breach("S35", "", f"{client.name} gets {held!r} as {slot} after {self._tokens}")
-                self._inside[slot], self._tokens[slot] = client.name, held.token
+                self._inside[slot] = client.name
+                self._tokens[slot] = held.token
                 self._sessions[slot] = held.session.id
                 sim.trace.event("lock", client.name, (slot, held.token))
                 try:

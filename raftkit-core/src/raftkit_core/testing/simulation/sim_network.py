@@ -137,7 +137,8 @@ class SimHub(MemoryHub):
             return ()
         if self.lasting.loses((src, dst), self.random, answer=answer):
             return ()
-        weather, draw = self.weather, self.random.random
+        weather = self.weather
+        draw = self.random.random
         loss = weather.loss if not answer else max(weather.loss, weather.answer_loss)
         if loss and draw() < loss:
             self.trace.seen("net.answer_lost" if answer else "net.lost")
@@ -384,7 +385,9 @@ class SimNetwork(MemoryNetwork):
         offer: SnapshotOffer,
         progressed: Callable[[], None],
     ) -> InstallSnapshotResponse:
-        hub, src, dst = self._factory.hub, self._factory.node_id, self._address
+        hub = self._factory.hub
+        src = self._factory.node_id
+        dst = self._address
         hub.trace.event("ask", src, (dst, "INSTALL_SNAPSHOT", request.meta))
         hub.observer.asks(src, dst, Kind.INSTALL_SNAPSHOT, request)
         server = self._server()
@@ -395,7 +398,9 @@ class SimNetwork(MemoryNetwork):
 
     async def _passage(self) -> None:
         """Delay the next chunk of a snapshot as the network would. Raises: NetworkError if the connection breaks."""
-        hub, src, dst = self._factory.hub, self._factory.node_id, self._address
+        hub = self._factory.hub
+        src = self._factory.node_id
+        dst = self._address
         weather = hub.weather
         if (src, dst) in hub.lasting.frame_limits:
             await asyncio.Event().wait()  # the transfer's timeout ends this

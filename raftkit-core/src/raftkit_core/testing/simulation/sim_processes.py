@@ -173,7 +173,8 @@ class SimProcesses:
         disk = self.sim.disk(node_id)
         clock = self.sim.clock_of(node_id)
         member = member_of(node_id)
-        url, given = f"{SCHEME}:{node_id}", AdapterContext(member, clock=clock, cluster=self.sim.config.cluster)
+        url = f"{SCHEME}:{node_id}"
+        given = AdapterContext(member, clock=clock, cluster=self.sim.config.cluster)
         network = self._plugins.network(url, given)
         assert isinstance(network, SimNetworkFactory)
         machine = self._plugins.state_machine(url, given)

@@ -52,7 +52,8 @@ class SessionForecast:
     def note(self, index: int, session: int, serial: int, floor: int) -> None:
         """Record that the entry ``index`` uses ``serial``, unless that is 0, and acknowledges up to ``floor``."""
         flight = self._sessions[session]
-        flight.floor, flight.last_index = max(flight.floor, floor), index
+        flight.floor = max(flight.floor, floor)
+        flight.last_index = index
         if serial:
             flight.serials[serial] = index
         self._entries.append((index, session, serial))

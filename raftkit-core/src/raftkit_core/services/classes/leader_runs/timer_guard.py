@@ -34,7 +34,9 @@ class TimerGuard:
     def follow(self, machine: RaftStateMachine, term: int, time_ms: int) -> None:
         """Note that this node leads in ``term``. The last leader's cluster time was up to a tick ahead of its log."""
         if term != self._term:
-            self._term, self._marked, self._inherited_until_ms = term, set(), time_ms + 2000 * TICK_SECONDS
+            self._term = term
+            self._marked = set()
+            self._inherited_until_ms = time_ms + 2000 * TICK_SECONDS
             self._last_inherited = machine.timers.last_id if isinstance(machine, LeaderMachine) else 0
             if (handed := self._begun.get(term)) is not None:
                 self._marked.add(handed)

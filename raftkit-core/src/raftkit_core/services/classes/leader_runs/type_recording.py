@@ -71,7 +71,8 @@ class TypeRecording:
                 has_rebuilt = True
                 Trigger(core).snapshot()  # or what the edit has removed would return if a later release adds its name
             self._report_other_values()
-            noop, now = engine.noop_log_id, core.clock.monotonic()
+            noop = engine.noop_log_id
+            now = core.clock.monotonic()
             if noop != leadership:
                 leadership, since = noop, now
             if noop is not None and not is_recorded and self._may_record():
@@ -90,7 +91,8 @@ class TypeRecording:
         self._reported = found
 
     def _may_record(self) -> bool:
-        core, level = self._core, self._system.level
+        core = self._core
+        level = self._system.level
         is_on = level(core.worker.machine.name) >= self._effects.leader_runs_from
         is_current = core.leading.is_ready and core.write_limit.pause is None
         return is_on and is_current and level(SYSTEM_MACHINE) >= EFFECTS_LEVEL
@@ -117,7 +119,8 @@ class TypeRecording:
     def _can_take_over(self, node: NodeId) -> bool:
         """Whether ``node`` answers and is healthy. It must have fewer types or those of a quorum, or it might transfer
         leadership back."""
-        core, types_of = self._core, self._levels.stored_types_of
+        core = self._core
+        types_of = self._levels.stored_types_of
         count = types_of(node)[0]
         if count < max(len(self._system.stored_types), 1) or node not in core.in_contact() or core.found_wrong(node):
             return False
