@@ -1,9 +1,4 @@
-"""Measures which seeds find each planted bug, and records them beside the catalogue of the simulator.
-
-    uv run --directory tests python -m selftest.record_mutants --write [--only ID ...] [--jobs 2]
-
-Without ``--only`` all mutants are measured again.
-"""
+"""Measures which seeds find each mutant, and records them beside the catalogue of the simulator."""
 
 from __future__ import annotations
 
@@ -52,11 +47,13 @@ def stale(pool: WorkerPool, records: dict[str, Record]) -> list[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--write", action="store_true")
-    parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--only", nargs="*", default=[])
-    parser.add_argument("--stale", action="store_true", help="only those that a recorded seed no longer kills")
+    parser = argparse.ArgumentParser(
+        prog="uv run --directory tests python -m selftest.record_mutants", description=__doc__
+    )
+    parser.add_argument("--write", action="store_true", help="record the seeds, and not only print them")
+    parser.add_argument("--jobs", type=int, default=2, help="the number of processes (default: 2)")
+    parser.add_argument("--only", nargs="*", default=[], metavar="ID", help="these mutants (default: all)")
+    parser.add_argument("--stale", action="store_true", help="only those that a recorded seed no longer finds")
     options = parser.parse_args()
     try:
         records = load()

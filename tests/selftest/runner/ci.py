@@ -23,6 +23,7 @@ from selftest.harnesses import HARNESSES
 from selftest.mutants import MUTANTS
 from selftest.mutants.score import Record, countable, load, seeds_to_try
 from selftest.regressions import REGRESSIONS
+from selftest.runner.hints import make
 from selftest.runner.pool import WorkerPool
 from selftest.runner.runs import SeedRun, tell_tally
 from selftest.runner.tally import Tally
@@ -59,7 +60,7 @@ def base_of(day: datetime.date) -> int:
 
 
 class CiRun:
-    """One execution of ``python tests/selftest --ci``. The failures that it finds are collected in ``problems``."""
+    """One execution of ``--ci``. The failures that it finds are collected in ``problems``."""
 
     def __init__(self, invocation: Invocation, *, jobs: int, seed_base: int, scripts: Path) -> None:
         self.invocation = invocation
@@ -210,9 +211,10 @@ class CiRun:
 
 
 def run_ci(invocation: Invocation, *, jobs: int, seed_base: int | None, scripts: Path) -> None:
-    """Run all checks of ``python tests/selftest --ci``. Raises: CliError if the run does not pass."""
+    """Run all checks of ``--ci``. Raises: CliError if the run does not pass."""
     base = base_of(datetime.datetime.now(tz=datetime.UTC).date()) if seed_base is None else seed_base
-    invocation.out.note(f"fresh seeds begin at {base}; the same again: python tests/selftest --ci --seed-base {base}")
+    command = make("sim", "--ci", "--seed-base", base)
+    invocation.out.note(f"fresh seeds begin at {base}; the same again: {command}")
     run = CiRun(invocation, jobs=jobs, seed_base=base, scripts=scripts)
     try:
         run.compare_traces()
@@ -224,7 +226,7 @@ def run_ci(invocation: Invocation, *, jobs: int, seed_base: int | None, scripts:
             "INTERRUPTED",
             f"interrupted after {run.elapsed:.0f} s and {run.tally.seeds} fresh seeds; so far: "
             + ("; ".join(run.problems) or "nothing wrong"),
-            hint=f"python tests/selftest --ci --seed-base {base}",
+            hint=command,
             data=run.as_data(),
         ) from None
     run.judge()
@@ -233,7 +235,7 @@ def run_ci(invocation: Invocation, *, jobs: int, seed_base: int | None, scripts:
         raise CliError(
             "CHECK_FAILED",
             "\n".join([f"{len(run.problems)} problems:", *run.problems]),
-            hint=f"python tests/selftest --ci --seed-base {base}",
+            hint=command,
             data=data,
         )
     missing = run.tally.missing()

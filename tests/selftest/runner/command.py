@@ -6,19 +6,44 @@ import difflib
 import itertools
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
 
-from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.failures import CliError, OtherHabit
 from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.paths import GivenPath
+from selftest.runner.hints import make
 
 BOTH = ("engine", "runtime")
 DEFAULT_SEEDS = 20
 
 
-@click.command(cls=Subcommand, name="sim")
+class MakeTarget(Subcommand):
+    """A subcommand whose usage and hints name ``make sim``, because the installed ``raftkit`` does not have it."""
+
+    def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        formatter.write_usage("make sim", 'ARGS="[OPTIONS]"')
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with _hint_at_help(ctx):
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> object:
+        with _hint_at_help(ctx):
+            return super().invoke(ctx)
+
+
+@contextmanager
+def _hint_at_help(ctx: click.Context) -> Iterator[None]:
+    try:
+        yield
+    except click.UsageError as error:
+        raise OtherHabit(error.format_message(), make("sim", "--help"), ctx) from error
+
+
+@click.command(cls=MakeTarget, name="sim", epilog="-v shows how often each event occurred, and --json prints JSON.")
 @click.option("--seeds", type=click.IntRange(1), metavar="N", help="How many seeds of each ring. [default: 20]")
 @click.option("--seed", type=click.IntRange(0), metavar="S", help="This one seed.")
 @click.option("--minutes", type=click.FloatRange(0, min_open=True), metavar="M", help="As many seeds as that allows.")
@@ -38,7 +63,7 @@ DEFAULT_SEEDS = 20
     help="Where failing scenarios are saved as shrunk tests.",
 )
 @click.option("--ci", is_flag=True, help="Old and new seeds, and all mutants: 8 minutes on two cores.")
-@click.option("--long", "is_long", is_flag=True, help="The long suite: hours, resumable.")
+@click.option("--long", "is_long", is_flag=True, help="Thousands of seeds, and all mutants; resumable.")
 @click.option("--state", type=GivenPath(path_type=Path, dir_okay=False), help="Where --long keeps what is done.")
 @click.option("--report", type=GivenPath(path_type=Path, dir_okay=False), help="Where --long writes its table.")
 @pass_invocation
@@ -69,14 +94,14 @@ def sim(
     --profile chooses the faults. For example, with the profile damage, bits flip and files vanish, and the nodes must
     repair them or rejoin without an operator. An unknown name lists all profiles.
 
-    A violation is printed with the command that replays it, shrunk, and saved as a test. Exit 5: a violation was found
-    (CHECK_FAILED), or the run covered too little to pass (UNDECIDED).
+    A violation is printed with the command that replays it, shrunk, and saved as a test. The run fails with
+    CHECK_FAILED if it finds one, and with UNDECIDED if it covers too little to pass.
 
     \b
-    python tests/selftest --seeds 200
-    python tests/selftest --ring engine --seed 17 --profile storm
-    python tests/selftest --ring runtime --profile damage
-    python tests/selftest --mutant commit-minus-one
+    make sim ARGS="--seeds 200"
+    make sim ARGS="--ring engine --seed 17 --profile storm"
+    make sim ARGS="--ring runtime --profile damage"
+    make sim ARGS="--mutant commit-minus-one"
     """
     _check_options(seeds=seeds, seed=seed, minutes=minutes, seed_base=seed_base, ci=ci, is_long=is_long)
     if not is_long and (state is not None or report is not None):

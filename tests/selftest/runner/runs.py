@@ -14,8 +14,8 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import is_terminal
 from raftkit_core.testing.simulation.rules import explained
-from raftkit_core.util.shell_words import shell_word
 from selftest.harnesses import HARNESSES
+from selftest.runner.hints import make
 from selftest.runner.pool import WorkerPool
 from selftest.runner.tally import UNCOVERED, UNDECIDED, VIOLATED, Found, Tally, command_for
 from selftest.worker import Done, Job
@@ -132,7 +132,7 @@ class SeedRun:
         """Shrink the first failed simulations to fewer actions that still fail, and save each as a pytest file."""
         assert self._scripts is not None
         first = self.tally.found[:SCRIPTS_AT_MOST]
-        self._invocation.out.note(f"making {len(first)} of them short: {SHRINK_SECONDS:g} s each at most")
+        self._invocation.out.note(f"shrinking {len(first)} of them: {SHRINK_SECONDS:g} s each at most")
         jobs = [
             msgspec.structs.replace(
                 self.job(number, found.ring, found.seed, found.profile),
@@ -151,8 +151,8 @@ class SeedRun:
             found.script.write_text(done.script, encoding="utf-8")
             found.script_actions = done.script_actions
             self._invocation.out.note(
-                f"seed {found.seed}: {found.actions} actions made {done.script_actions} in {done.shrink_runs} runs:"
-                f" pytest {shell_word(found.script)}"
+                f"seed {found.seed}: shrunk from {found.actions} actions to {done.script_actions}"
+                f" in {done.shrink_runs} runs: {make('test', found.script)}"
             )
 
 
@@ -168,14 +168,14 @@ def conclude(invocation: Invocation, tally: Tally) -> None:
             f"{first.check} violated by seed {first.seed} of the {first.ring} ring{more}: {first.message[:300]}",
             hint=first.command
             if first.script is None
-            else f"pytest {shell_word(first.script)}, or the whole seed: {first.command}",
+            else f"{make('test', first.script)} (or the whole seed: {first.command})",
             data=data,
         )
     if verdict == UNDECIDED:
         raise CliError(
             "CHECK_FAILED",
             f"{tally.undecided} of {tally.operations} operations are undecided: the run does not pass",
-            hint="run fewer clients or shorter seeds: --seconds",
+            hint="run shorter seeds: --seconds",
             data=data,
         )
     if verdict == UNCOVERED:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from selftest.harnesses import HARNESSES
+from selftest.runner.hints import make
 from selftest.worker import Done
 
 PASSED, VIOLATED, UNDECIDED, UNCOVERED = "passed", "violated", "undecided", "not covered"
@@ -15,8 +16,10 @@ PASSED, VIOLATED, UNDECIDED, UNCOVERED = "passed", "violated", "undecided", "not
 
 def command_for(ring: str, seed: int, profile: str, seconds: float, mutant: str | None) -> str:
     """Return the command line that repeats one simulation."""
-    options = f"--ring {ring} --seed {seed} --profile {profile} --seconds {seconds:g}"
-    return f"python tests/selftest {options}" + (f" --mutant {mutant}" if mutant else "")
+    options = ["--ring", ring, "--seed", seed, "--profile", profile, "--seconds", f"{seconds:g}"]
+    if mutant:
+        options += ["--mutant", mutant]
+    return make("sim", *options)
 
 
 class Found:

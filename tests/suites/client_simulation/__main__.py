@@ -30,7 +30,11 @@ RECORDED_SEEDS = 3
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="python tests/suites/client_simulation", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="uv run python tests/suites/client_simulation",
+        description=__doc__,
+        epilog=f"The mutants: {', '.join(PLANTED)}.",
+    )
     parser.add_argument("--first", type=int, default=secrets.randbelow(10**9), help="the first seed (default: random)")
     parser.add_argument("--count", type=int, default=8, help="the number of seeds (default: 8)")
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes (default: 2)")
@@ -40,9 +44,11 @@ def main():
     parser.add_argument("--retry-writes", action="store_true", help="give all clients retry_writes, not half")
     parser.add_argument("--channels", action="store_true", help="put all watches on channels in all seeds, not half")
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--ci", action="store_true", help="also find each planted fault")
-    mode.add_argument("--plant", choices=PLANTED, help="run the seeds with this fault")
-    mode.add_argument("--record", choices=PLANTED, nargs="+", help="only choose new seeds that find these faults")
+    mode.add_argument("--ci", action="store_true", help="also find each mutant")
+    mode.add_argument("--mutant", choices=PLANTED, metavar="NAME", help="run the seeds with this mutant")
+    mode.add_argument(
+        "--record", choices=PLANTED, nargs="+", metavar="NAME", help="only choose new seeds that find these mutants"
+    )
     options = parser.parse_args()
     # A class's readers keep the methods that they were made with. In a used process, a planted fault could therefore
     # have no effect, or outlast its run.
@@ -62,7 +68,7 @@ def run_seeds(pool, options):
         if report.violations:
             failed += 1
             command = f"uv run python tests/suites/client_simulation --first {report.seed} --count 1"
-            command += f" --plant {options.plant}" if options.plant else " --leader" * options.leader
+            command += f" --mutant {options.mutant}" if options.mutant else " --leader" * options.leader
             command += " --retry-writes" * options.retry_writes + " --long-leases" * options.long_leases
             command += " --channels" * options.channels
             print(f"{report}\n  repeat it: {command}", flush=True)
@@ -73,8 +79,8 @@ def run_seeds(pool, options):
 
 
 def run_seed(options, seed):
-    if options.plant:
-        return run_planted(options.plant, seed, is_verbose=options.verbose)
+    if options.mutant:
+        return run_planted(options.mutant, seed, is_verbose=options.verbose)
     plan = (LeasePlan if options.long_leases else LeaderPlan if options.leader else plan_of)(seed)
     plan.retrying_share = 1.0 if options.retry_writes else 0.5
     if not options.long_leases:

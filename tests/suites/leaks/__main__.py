@@ -47,7 +47,7 @@ def run(world, name):
 
 def main():
     known = [f"{world}:{name}" for name, cycle in CYCLES.items() for world in cycle.worlds]
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(prog="uv run python tests/suites/leaks", description=__doc__)
     parser.add_argument("cycles", metavar="WORLD:CYCLE", nargs="*", help=f"default: all of {', '.join(known)}")
     parser.add_argument("--sample", type=int, help="run only so many")
     parser.add_argument("--seed", type=int, default=1, help="chooses the sample")

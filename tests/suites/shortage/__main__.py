@@ -87,7 +87,7 @@ def list_runs(scenarios):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(prog="uv run python tests/suites/shortage", description=__doc__)
     parser.add_argument("scenarios", nargs="*", default=list(SCENARIOS), help=", ".join(SCENARIOS))
     parser.add_argument("--only", default="", metavar="PATTERN", help="try only the places that match")
     parser.add_argument("--sample", type=int, metavar="COUNT", help="try only so many places")
