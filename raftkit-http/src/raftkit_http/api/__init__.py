@@ -12,5 +12,6 @@ A request passes through these modules in order:
 ``streams``, ``shared_watches`` and ``channels`` send watches. ``request_log`` counts requests, and ``reached_limits``
 reports the limits that they use up. ``metrics`` collects ``/metrics``, with ``group_metrics`` and ``plugin_metrics``.
 ``openapi`` builds ``/openapi.json``, with ``generators``, and ``starting`` serves probes while a node starts. Nothing
-here decides anything about consensus: every handler calls a method of ``Raft``.
+here decides anything about consensus: a handler calls ``Raft``, and for what that does not offer, ``call.node``
+(``node/server_access.py:NodeAccess``).
 """

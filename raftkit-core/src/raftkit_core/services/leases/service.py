@@ -2,7 +2,7 @@
 
 Deadlines are in the leader's memory. A new leader reads the leases from its state machine, and gives each its time to
 live again, up to a minute. So does a leader that was cut off or paused, because it cannot know which clients are alive.
-Longer leases keep their remaining time (``lease_dating``); below level 6 of ``system/1`` they get all of it again.
+Longer leases keep their remaining time (:mod:`.dating`); below level 6 of ``system/1`` they get all of it again.
 
 A lease ends only by a log entry, which the leader proposes while a quorum has recently confirmed it.
 """
