@@ -159,3 +159,6 @@ def event_of(command: KvCommand, index: int, result: Any) -> KvEvent | None:
         return None
     value = None if isinstance(command, Delete) else command.value
     return KvEvent(key=command.key, value=value, revision=index, previous_revision=result.previous_revision)
+
+
+__all__ = ["KvResults"]
