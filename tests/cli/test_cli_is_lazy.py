@@ -47,7 +47,8 @@ def test_reading_a_key_imports_only_a_client(serving: Any) -> None:
     assert "raftkit_http.client.base" in imported
     unwanted = (
         *("aiohttp.web", "cryptography", "redis", "sqlite3", "raftkit_redis", "raftkit_sqlite"),
-        *(f"raftkit_core.{name}" for name in ("engine", "runtime", "node", "services", "replicated", "offline")),
+        *(f"raftkit_core.{name}" for name in ("engine", "runtime", "requests", "node", "services")),
+        *("raftkit_core.replicated", "raftkit_core.offline"),
         *(f"raftkit_http.{name}" for name in ("server", "api", "routes", "peer", "client.pipeline")),
         *("raftkit_cli.cluster", "raftkit_cli.node"),
     )

@@ -36,8 +36,6 @@ OTHERS = {
     "node/wheels.py": {"folders"},
     "offline/skip.py": {"unfinished"},
     "server/access.py": {"token.name", "role"},
-    "sim/long.py": {"entry['seed_base']"},
-    "sim/tally.py": {"ring", "profile", "seconds", "mutant", "options"},
     "storage/lock.py": {"holder.host", "named"},
     "subcommands/autopilot.py": {"_options(before)"},
     "subcommands/kv.py": {"before"},
