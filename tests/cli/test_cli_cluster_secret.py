@@ -176,6 +176,24 @@ def test_three_nodes_commands_and_curl_need_only_the_secret():
 
 
 @pytest.mark.process
+@pytest.mark.timeout(180)
+def test_a_recovery_asks_the_peers_with_the_secret_of_the_flag():
+    urls = [f"https://127.0.0.1:{port}" for port in free_ports(2)]
+    with ExitStack() as stack, open("nodes.log", "w") as log:
+        for name, url in zip(("n1", "n2"), urls, strict=True):
+            Path(f"{name}.toml").write_text(f'[node]\nid = "{name}"\n[network]\nurl = "{url}"\n')
+            run = [*RAFTKIT, "node", "run", "-c", f"{name}.toml", "--secret-file", "secret"]
+            node = stack.enter_context(subprocess.Popen(run, stdout=log, stderr=log))
+            stack.callback(node.terminate)
+        output("cluster", "init", "--discover", ",".join(urls), "--expect", "2", secret=SECRET)
+        output("-e", urls[0], "kv", "put", "key", "value", secret=SECRET)
+        node.terminate()
+        node.wait()
+        done = command("recover", "n2.toml", "--secret-file", "secret", "--yes")
+    assert "[SPLIT]" in done.stderr, done.stderr
+
+
+@pytest.mark.process
 def test_a_local_cluster_ignores_the_variable():
     try:
         output("local", "up", "--nodes", "1", "--base-port", str(free_ports(1)[0]), secret=SECRET)
