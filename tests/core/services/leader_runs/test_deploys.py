@@ -342,7 +342,7 @@ async def test_a_cluster_at_an_old_system_level_raises_that_first():
 
 @pytest.mark.parametrize(
     ("before", "after", "hint"),
-    [(Old, counter(run_on="leader"), "since=2"), (counter(run_on="leader"), Old, "keep run_on")],
+    [(Old, counter(run_on="leader"), "since=2"), (counter(run_on="leader"), Old, "write run_on='leader'")],
 )
 async def test_run_on_cannot_be_added_or_removed_without_a_level(before, after, hint):
     async with running(1, machine=before) as (cluster, leader):
