@@ -60,6 +60,12 @@ def test_a_transaction_is_read_as_editors_save_it(raftkit: Any, encoding: str) -
     assert [(each.key, each.value.decode()) for each in commands] == [("city", "Zürich"), ("zip", "8001")]
 
 
+def test_a_transaction_keeps_a_carriage_return_in_a_quoted_value(raftkit: Any) -> None:
+    raftkit.json("kv", "transaction", "-", stdin=b"put a '1\r2'\r\nput b 'ok\r'\n")
+    (commands,) = (given for name, given in raftkit.cluster.calls if name == "kv_transaction")
+    assert [each.value for each in commands] == [b"1\r2", b"ok\r"]
+
+
 def test_a_transaction_in_another_encoding_is_refused(raftkit: Any) -> None:
     error = raftkit.json("kv", "transaction", "-", stdin="put city Zürich".encode("latin-1"), code=2)["error"]
     assert "line 1 is not UTF-8" in error["message"]

@@ -99,8 +99,8 @@ def lines_of(stream: BinaryIO, *, is_exact: bool = False) -> Iterator[tuple[int,
                 yield number, line
 
 
-def decode_text(data: bytes) -> str:
-    """Decode by the byte order mark, or as UTF-8 if there is none. Line ends become ``\\n``.
+def decode_text(data: bytes, *, is_exact: bool = False) -> str:
+    """Decode by the byte order mark, or as UTF-8 if there is none. Line ends become ``\\n``, unless ``is_exact``.
 
     Raises: ValueError with the line number, but not its text.
     """
@@ -111,7 +111,7 @@ def decode_text(data: bytes) -> str:
     except UnicodeDecodeError as error:
         raise _no_text(data.count(b"\n", 0, error.start) + 1, encoding) from None
     _refuse_nulls(text)
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    return text if is_exact else text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def decode_any_text(data: bytes) -> str:
