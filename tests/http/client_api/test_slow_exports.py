@@ -7,6 +7,7 @@ import pytest
 from library_nodes import cluster
 
 from raftkit_core import Replicated, command
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_http import Client
 from raftkit_http.client import download
 
@@ -27,7 +28,7 @@ async def test_a_reader_no_longer_needs_the_node_once_it_has_the_first_row(tmp_p
             await Shop(client).fill(first)
         async with aclosing(client.export()) as pieces:
             rows = (await anext(pieces)).changes
-            assert nodes.rafts["n1"].data._exports == 0
+            assert NodeAccess(nodes.rafts["n1"]).data._exports == 0
             await nodes.stop("n1")
             rows += [row async for piece in pieces for row in piece.changes]
     assert [row.path[1] for row in rows[1:]] == list(range(20_000))

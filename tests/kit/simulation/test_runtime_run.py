@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -27,7 +28,7 @@ def test_one_seed_gives_one_trace_in_every_process() -> None:
     seeds = ["3", "5", "11"]
     printed = []
     for hash_seed in ("1", "2"):
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(Path(__file__).parents[2])}
         done = subprocess.run(
             [sys.executable, "-c", PRINT_HASHES, *seeds], env=environment, capture_output=True, text=True, timeout=150
         )

@@ -12,6 +12,7 @@ from tills import Till, call, everywhere, followers, in_flight, install, last_in
 
 from raftkit_core import Config, Replicated, command, query
 from raftkit_core.errors import LevelMismatch, NotApplied, Overloaded, RaftError, SerialReused
+from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.replicated.schema import encode_call
 from raftkit_core.services.classes.leader_runs.runner import LeaderRuns
 from raftkit_core.system.commands import RaiseLevel
@@ -303,7 +304,7 @@ async def test_a_node_without_state_learns_of_the_switch_before_it_encodes_a_cal
         new = await cluster.start("n4", machine=Widened)
         command = call("add", of=Widened)
         if way == "encoded":
-            command = new.decode_command(encode_call(command))
+            command = NodeAccess(new).decode_command(encode_call(command))
         with pytest.raises(RaftError) as refused:
             await new.write(command, timeout=1)
         assert refused.value.outcome == "not_applied"
