@@ -1,5 +1,6 @@
 """Topics and the pages of an expiring dict under kills, partitions and restores."""
 
+import asyncio
 from collections import Counter
 from random import Random
 
@@ -12,7 +13,7 @@ from raftkit_core.replicated.machine import machine_maker
 from suites.client_simulation import operations, scenes
 from suites.client_simulation.plan import COMPACTING, FAULTS, SLOW_TIMING, Plan
 from suites.client_simulation.run import run
-from suites.client_simulation.workloads.topics import Newsroom, filer, publisher, subscriber
+from suites.client_simulation.workloads.topics import STALL_SECONDS, Newsroom, filer, publisher, subscriber
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +27,6 @@ class TopicPlan:
     workloads = (*[publisher] * 2, *[subscriber] * 5, filer)
     machines = (machine_maker(Newsroom),) * 4
     quiet_seconds = 20
-    ending = Plan.ending
 
     def __init__(self, seed, only=None):
         random = Random(f"{seed}/plan")
@@ -35,6 +35,10 @@ class TopicPlan:
         self.config = Config(**SLOW_TIMING, **(COMPACTING if random.random() < 0.5 else {}))
         new_cluster = random.choice([operations.restore, operations.restore, operations.recover, operations.rebuild])
         self.scenes = only or random.sample([scenes.crash, scenes.partition, random.choice(FAULTS), new_cluster], 4)
+
+    async def ending(self, world):
+        await Plan.ending(self, world)
+        await asyncio.sleep(STALL_SECONDS + 5)  # so that the subscribers that have stalled can catch up
 
     def __str__(self):
         return f"topics: {', '.join(scene.__name__ for scene in self.scenes)}"
@@ -48,6 +52,11 @@ def test_subscribers_and_pages_keep_their_promises(seed):
 
 def test_a_subscription_of_a_client_outlasts_the_shutdown_of_its_last_node():
     report = run(TopicPlan(337901573), on_channels=True)
+    assert not report.violations, str(report)
+
+
+def test_a_recovery_may_keep_the_first_attempt_of_a_message_and_lose_its_retry():
+    report = run(TopicPlan(833237501), on_channels=True)
     assert not report.violations, str(report)
 
 

@@ -56,7 +56,8 @@ def subscribers_get_each_message_once_and_in_order(history):
                 raise Violation(f"{message} is older than the subscription", following, call)
             if call.ok and before is not None and before.ok and _is_lost(history, before, call.cluster):
                 raise Violation(f"{message} follows a message that its cluster never had", following, before)
-            for owed in _owed(history, following, call.cluster) if call.ok else ():
+            is_kept_attempt = call.ok and message.cursor != call.result  # only the recovered cluster has that
+            for owed in _owed(history, following, call.cluster + is_kept_attempt) if call.ok else ():
                 if owed.result < message.cursor and owed.item not in seen:
                     raise Violation(f"a message is missing before {message}", following, owed)
             seen.add(message.item)

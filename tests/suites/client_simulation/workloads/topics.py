@@ -8,6 +8,7 @@ from raftkit_core.recipes import Counters, FellBehind, Topics
 from suites.client_simulation.machines import Workshop
 
 MAX_MESSAGES = 40
+STALL_SECONDS = 30
 TOPICS = ["busy"] * 6 + ["usual"] * 3 + ["rare"]
 
 
@@ -50,7 +51,7 @@ async def subscriber(user):
                         if random.random() < 0.05:
                             break
                 following.is_waiting = False
-                await asyncio.sleep(random.choice([0, 0, 1, 30]))
+                await asyncio.sleep(random.choice([0, 0, 1, STALL_SECONDS]))
                 following.is_waiting = True
         except FellBehind:
             user.end(following)
