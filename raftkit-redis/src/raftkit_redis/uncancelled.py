@@ -15,7 +15,8 @@ async def uncancelled(work: Coroutine[Any, Any, T]) -> T:
     """Run ``work`` in its own task. A cancelled caller stops waiting at once, but the work continues."""
     task = asyncio.Task(work)
     task.add_done_callback(_retrieve_error)
-    return await asyncio.shield(task)
+    await asyncio.wait([task])  # asyncio.shield of Python 3.14 would log an error that the caller has missed
+    return task.result()
 
 
 def _retrieve_error(task: asyncio.Task[Any]) -> None:

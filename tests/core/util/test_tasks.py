@@ -7,7 +7,7 @@ import pytest
 from cancelling import PlainCanceller, ScopeCanceller
 
 from raftkit_core.testing.virtual_time import run_virtual
-from raftkit_core.util.tasks import SCOPE_SECONDS, clean_up, to_its_end
+from raftkit_core.util.tasks import SCOPE_SECONDS, clean_up, shielded, to_its_end
 
 pytestmark = pytest.mark.virtual_time
 
@@ -116,3 +116,18 @@ async def test_work_that_must_reach_its_end_is_never_cancelled(canceller):
     events = []
     assert await seconds_to_end(canceller, to_its_end(asyncio.create_task(close(events, 60)))) == 59.9
     assert events == ["closed"]
+
+
+@pytest.mark.parametrize("delay", [0, 1])
+async def test_shielded_work_outlives_its_caller_and_its_error_is_not_logged(delay):
+    """The test fails if the loop's exception handler is called."""
+    work = asyncio.get_running_loop().create_future()
+    caller = asyncio.create_task(shielded(work))
+    await asyncio.sleep(1)
+    caller.cancel()
+    if delay:
+        await asyncio.sleep(delay)
+    work.set_exception(OSError("late"))
+    await asyncio.wait([caller])
+    assert caller.cancelled()
+    assert isinstance(work.exception(), OSError)

@@ -24,6 +24,7 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.skips import Skip
 from raftkit_core.types.vote import Vote
+from raftkit_core.util.tasks import shielded
 
 
 class Identity:
@@ -119,7 +120,7 @@ class Identity:
         task = asyncio.Task(self._save(change, again))
         self._changes[task] = None
         task.add_done_callback(self._changed)
-        await asyncio.shield(task)
+        await shielded(task)
 
     async def _save(self, change: Callable[[StoreIdentity], StoreIdentity], again: bool) -> None:
         async with self._lock:

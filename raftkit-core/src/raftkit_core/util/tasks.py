@@ -29,6 +29,20 @@ async def _awaited(awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 
+async def shielded(work: Awaitable[T]) -> T:
+    """Await ``work``, which goes on if the caller is cancelled. ``asyncio.shield`` of Python 3.14 would then log its
+    error as unhandled, even if its owner handles it."""
+    future = as_future(work)
+    try:
+        if not future.done():
+            await asyncio.wait([future])
+    except asyncio.CancelledError:
+        if future.done() and not future.cancelled():
+            future.exception()  # the cancellation wins, and asyncio need not log this
+        raise
+    return future.result()
+
+
 async def clean_up(work: Awaitable[object], seconds: float = SCOPE_SECONDS) -> None:
     """Await ``work`` in a ``finally``, ``except`` or ``__aexit__`` that may run in a task of the application.
 

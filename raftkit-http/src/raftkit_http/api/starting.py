@@ -10,7 +10,7 @@ from aiohttp import web
 
 from raftkit_core.errors import AddressInUse, ConfigError, Unreachable
 from raftkit_core.types.ids import NodeId
-from raftkit_core.util.tasks import clean_up
+from raftkit_core.util.tasks import clean_up, shielded
 from raftkit_http.server.app import HttpServer, decides_on_body
 
 SILENT_SECONDS = 0.5
@@ -47,7 +47,7 @@ class StartingServer:
         self._ended.set()
         if (task := self._task) is not None:
             try:
-                await asyncio.shield(task)
+                await shielded(task)
             finally:
                 if self._task is task:
                     self._task = None

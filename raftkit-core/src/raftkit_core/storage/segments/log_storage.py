@@ -20,6 +20,7 @@ from raftkit_core.storage.segments.store import SegmentStore
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.util.tasks import shielded
 from raftkit_core.util.thread_future import ThreadFuture
 
 T = TypeVar("T")
@@ -52,7 +53,7 @@ class SegmentLogStorage(RaftLogStorage):
         if thread is not None:
             self._closing = asyncio.Task(thread.close(), name=f"close {self._folder}")
         if self._closing is not None and not self._closing.done():
-            await asyncio.shield(self._closing)
+            await shielded(self._closing)
 
     async def save_identity(self, identity: StoreIdentity) -> None:
         await self._run(SegmentStore.save_identity, identity)

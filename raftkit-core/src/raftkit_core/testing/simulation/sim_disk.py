@@ -32,6 +32,7 @@ from raftkit_core.types.log_id import LogId, index_of, log_id_lt, next_index
 from raftkit_core.types.membership import Membership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import ZERO_VOTE, Vote
+from raftkit_core.util.tasks import shielded
 
 Part = tuple[str, Any]
 _SUFFIX = ".copy"
@@ -417,7 +418,7 @@ class SimLogStorage(MemoryLogStorage):
 
     async def _finish(self, pending: asyncio.Future[None]) -> None:
         try:
-            await asyncio.shield(pending)
+            await shielded(pending)
         except StorageError as error:
             self._failure = error
             raise
@@ -472,7 +473,7 @@ class SimSink(_MemorySink):
             self._disk._built = published
         pending = self._disk.begin([("snapshot", (published, data))], self._life)
         if pending is not None:
-            await asyncio.shield(pending)
+            await shielded(pending)
         current = self._disk.snapshot
         return published if current is None else current[0]
 
