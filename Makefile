@@ -2,7 +2,7 @@
 # ARGS goes to the command, as in: make test ARGS="-k vote"
 
 UV := .uv/bin/uv
-UV_VERSION := 0.13.15
+UV_VERSION := 0.14.1
 DISTRIBUTIONS := $(patsubst %,dist/raftkit_%-*,core sqlite redis http cli)
 export PATH := $(CURDIR)/.uv/bin:$(PATH)
 export UV_CACHE_DIR ?= $(CURDIR)/.uv/cache
