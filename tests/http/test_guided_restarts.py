@@ -45,7 +45,7 @@ async def others_pass(cluster: RealCluster, name: str, probe: str) -> bool:
         for other in cluster.urls.keys() - {name}:
             try:
                 (await http.get(cluster.urls[other] + probe, raise_for_status=True)).release()
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 return False
     return True
 

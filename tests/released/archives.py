@@ -14,7 +14,5 @@ def pack(folder: Path, target: Path) -> None:
 
 
 def extract(archive: tarfile.TarFile, folder: Path, prefix: str = "") -> None:
-    """Extract the files whose paths begin with ``prefix`` from one of the project's own archives. Python before 3.11.4,
-    as in Debian 12, has no extraction filters."""
-    archive.extraction_filter = getattr(tarfile, "data_filter", None)
+    """Extract the files whose paths begin with ``prefix`` from one of the project's own archives."""
     archive.extractall(folder, (each for each in archive if each.name.startswith(prefix)))

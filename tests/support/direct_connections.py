@@ -29,7 +29,7 @@ class DirectFraming:
         """The next response; None if the node has closed the connection."""
         try:
             return await self.reader.readexactly(int.from_bytes(await self.reader.readexactly(4)))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return None
 
 

@@ -48,7 +48,7 @@ async def listen(request: web.Request) -> web.StreamResponse:
     rooms, room = request.app[ROOMS], request.match_info["room"]
     try:  # a browser sends this header when it reconnects
         cursor = int(request.headers["Last-Event-ID"][:18])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         cursor = await rooms.cursor(room)
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
     await response.prepare(request)

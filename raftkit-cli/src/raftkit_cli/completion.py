@@ -27,7 +27,7 @@ def local_nodes(ctx: click.Context, _param: click.Parameter, incomplete: str) ->
 
     try:
         folder = ClusterFolder.load(Path(ctx.params.get("directory") or default_dir()))
-    except (CliError, OSError):
+    except CliError, OSError:
         return []
     return [] if folder is None else _beginning([node.id for node in folder.cluster.nodes], incomplete)
 
@@ -92,7 +92,7 @@ def _asked(ctx: click.Context, ask: Callable[[ClusterClient], Awaitable[list[str
 
     try:
         return run(session())
-    except (RaftError, CliError, OSError):  # TimeoutError is an OSError
+    except RaftError, CliError, OSError:  # TimeoutError is an OSError
         return []
 
 

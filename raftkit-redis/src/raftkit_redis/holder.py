@@ -68,7 +68,7 @@ def decode_holder(blob: bytes) -> Holder | None:
     not an error, because the description is used only for messages and to check whether its process has ended."""
     try:
         return msgspec.json.decode(blob, type=Holder)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return None
 
 

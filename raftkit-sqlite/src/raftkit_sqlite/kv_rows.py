@@ -126,7 +126,7 @@ class Rows(KvTable):
             part = keys[at : at + _KEYS_AT_ONCE]
             self._connection.execute(f"DELETE FROM {self._table} WHERE key IN ({','.join('?' * len(part))})", part)
 
-    def _select(self, rest: str, parameters: Sequence[bytes | int]) -> Generator[TableRow, None, None]:
+    def _select(self, rest: str, parameters: Sequence[bytes | int]) -> Generator[TableRow]:
         """Yield verified rows. Close the generator if you stop early, or its cursor keeps the transaction open."""
         select = f"SELECT key, value, revision, crc FROM {self._table} {rest}"
         for key, value, revision, crc in self._connection.execute(select, parameters):
@@ -146,7 +146,7 @@ def check_row(path: Path, key: bytes, value: bytes, revision: int, crc: int) -> 
     """Verify the checksum of a key's row. Raises: StorageCorrupt."""
     try:
         is_right = row_checksum(key, value, revision) == crc
-    except (TypeError, struct.error):  # damage may also change the type of a value
+    except TypeError, struct.error:  # damage may also change the type of a value
         is_right = False
     if not is_right:
         raise corrupt(path, subject=_SUBJECT, verb="read", what=f"the row of key {key!r} has another checksum")

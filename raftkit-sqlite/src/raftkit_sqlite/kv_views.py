@@ -141,7 +141,7 @@ class View(KvTable, AsyncIterator[bytes]):
         """Pieces of work that the thread may still be doing. One that was cancelled stays counted."""
         self._empty: Span | None = None
         """The span behind the last page, if that has no more rows. Ranges ask for it to find their end."""
-        self._chunks: Generator[bytes, None, None] = _nothing()
+        self._chunks: Generator[bytes] = _nothing()
         self._connection: sqlite3.Connection | None = None
         try:
             self._connection = readers.take()
@@ -279,11 +279,11 @@ class ConfirmedView(View):
 # keep an abandoned view and its transaction open.
 
 
-def _nothing() -> Generator[bytes, None, None]:
+def _nothing() -> Generator[bytes]:
     yield from ()
 
 
-def _chunks_of(rows: Rows) -> Generator[bytes, None, None]:
+def _chunks_of(rows: Rows) -> Generator[bytes]:
     yield from encode_state(item_of(row) for span in SNAPSHOT_SPANS for row in rows.stream(span))
 
 

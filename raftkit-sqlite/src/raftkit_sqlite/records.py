@@ -71,7 +71,7 @@ def entry_of(row: EntryRow, start: int, expected_index: int) -> Entry:
         head = _ENTRY_HEAD.pack(index, term, time_ms, kind, len(leader_bytes))
         found = crc32(payload, crc32(head + leader_bytes, start))
         written = crc & 0xFFFFFFFF
-    except (struct.error, AttributeError, TypeError):  # damage may also change the type of a value
+    except struct.error, AttributeError, TypeError:  # damage may also change the type of a value
         raise Damaged(f"entry {index} has impossible values") from None
     if found != crc:
         raise Damaged(f"entry {index} has checksum {found:08x}, {written:08x} was written")

@@ -94,7 +94,7 @@ def new_salts(descriptor: int, known: bytes | None) -> bytes | None:
     return header[16:24] if header[16:24] != known and _is_header(header) else None
 
 
-def checked_frames(path: Path) -> Generator[bytes, None, None]:
+def checked_frames(path: Path) -> Generator[bytes]:
     """Yield the intact frames, as the disk has them. Raises: OSError."""
     with path.open("rb") as file:
         drop_cache(file.fileno())

@@ -6,13 +6,12 @@ import types
 from collections import deque, namedtuple
 from decimal import Decimal
 from functools import cached_property, partial
-from typing import Literal, NotRequired
+from typing import Literal, NotRequired, TypedDict
 from uuid import UUID
 
 import attrs
 import msgspec
 import pydantic
-from typing_extensions import TypedDict
 
 from raftkit_core import Replicated, command, query
 

@@ -84,7 +84,7 @@ class Type:
     """``kind`` is a key of the tables above, "literal", "list", "deque", "dict" or "records"."""
 
     kind: str
-    item: "Type | None" = None
+    item: Type | None = None
     members: list = dataclasses.field(default_factory=list)
     """The values of a literal, or the numbers of the records in a union."""
     is_optional: bool = False

@@ -59,7 +59,7 @@ class Box(Generic[T]):
 
 
 class Tree(msgspec.Struct):
-    a: "list[Tree]" = []
+    a: list[Tree] = []
 
 
 class Cat(msgspec.Struct, tag=True):

@@ -194,7 +194,7 @@ class Payment(pydantic.BaseModel, extra="allow", strict=True):
     shop: pydantic.HttpUrl | None = None
     host: IPv4Address | None = None
     details: dict[str, pydantic.JsonValue] = {}
-    refunds: list["Payment"] = []
+    refunds: list[Payment] = []
 
 
 class Priced(pydantic.BaseModel):

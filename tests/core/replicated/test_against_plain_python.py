@@ -46,7 +46,7 @@ class Model:
             self.state = round_trip(trial, self.type)
         except Failed:
             return "Failed"
-        except (msgspec.ValidationError, OverflowError):
+        except msgspec.ValidationError, OverflowError:
             return "TypeError"
         return seen
 

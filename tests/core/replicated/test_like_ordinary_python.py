@@ -352,7 +352,6 @@ def test_copying_an_object_says_what_is_wrong(make_copy):
         make_copy(rehearse(Shop))
 
 
-NEW_ALIAS = pytest.mark.skipif(sys.version_info < (3, 12), reason="not applicable: `type` came with Python 3.12")
 JSON = "type Json = int | list[Json]\n"
 CLASS = "class A(Replicated, run_on='leader'):\n    "
 
@@ -360,13 +359,9 @@ CLASS = "class A(Replicated, run_on='leader'):\n    "
 @pytest.mark.parametrize(
     ("source", "advice"),
     [
-        pytest.param(f"{JSON}{CLASS}data: dict[str, Json]", "declare Any", marks=NEW_ALIAS),
-        pytest.param(
-            f"{JSON}{CLASS}@command\n    def put(self, data: Json) -> None: ...", "declare Any", marks=NEW_ALIAS
-        ),
-        pytest.param(
-            f"{JSON}@dataclass\nclass Row:\n    data: Json\n{CLASS}rows: list[Row]", "declare Any", marks=NEW_ALIAS
-        ),
+        (f"{JSON}{CLASS}data: dict[str, Json]", "declare Any"),
+        (f"{JSON}{CLASS}@command\n    def put(self, data: Json) -> None: ...", "declare Any"),
+        (f"{JSON}@dataclass\nclass Row:\n    data: Json\n{CLASS}rows: list[Row]", "declare Any"),
         (f"Json = int | list['Json']\n{CLASS}data: dict[str, Json]", "declare Any"),
         (f"{CLASS}rows: list['Row']", "define it above"),
         (f"@dataclass\nclass Row:\n    part: 'Later'\n{CLASS}rows: list[Row]", "define it above"),

@@ -1,4 +1,4 @@
-"""From Python 3.14 on, annotations are evaluated late, when the names of methods hide those of types."""
+"""Annotations are evaluated late, when the names of methods hide those of types."""
 
 from raftkit_core import Replicated, command, procedure
 from raftkit_core.testing import rehearse

@@ -181,7 +181,7 @@ class Turns:
         self._has_ended = False
 
     def run(self, *functions):
-        gc.disable()  # before Python 3.11.3, a collection beside a trace function can crash
+        gc.disable()  # a finalizer would draw from the dice
         try:
             with ThreadPoolExecutor(2) as pool:
                 return list(pool.map(self._play, (0, 1), functions))

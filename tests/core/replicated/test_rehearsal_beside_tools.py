@@ -1,7 +1,6 @@
 """``rehearse`` under profilers, debuggers and ``python -O``."""
 
 import cProfile
-import gc
 import os
 import pstats
 import subprocess
@@ -45,9 +44,7 @@ def afterwards():
     pass
 
 
-def test_cprofile_goes_on_recording(request):
-    gc.disable()  # before Python 3.11.3, a collection beside a profiler can crash
-    request.addfinalizer(gc.enable)
+def test_cprofile_goes_on_recording():
     with cProfile.Profile() as profile:
         check_both_verdicts()
         afterwards()

@@ -2,7 +2,6 @@
 
 import asyncio
 import inspect
-import sys
 from unittest import mock
 
 import pytest
@@ -11,8 +10,6 @@ from raftkit_core import Replicated, command, procedure, query
 from raftkit_core.recipes import WorkQueue
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
-
-is_coroutine_function = inspect.iscoroutinefunction if sys.version_info >= (3, 12) else asyncio.iscoroutinefunction
 
 
 class Bank(Replicated):
@@ -28,7 +25,7 @@ class Bank(Replicated):
 
     @query
     def left(self) -> int:
-        assert not is_coroutine_function(self.charge)
+        assert not inspect.iscoroutinefunction(self.charge)
         return self.balance
 
     @procedure
@@ -76,7 +73,7 @@ async def test_only_the_methods_of_an_async_connection_are_coroutine_functions()
     async with memory_cluster(1, machine=Bank) as cluster:
         for bank, is_async in (Bank(await cluster.leader()), True), (rehearse(Bank), False):
             methods = bank.charge, bank.left, bank.charge_twice, bank.jobs.put, bank.jobs.take, bank.retry_timers
-            assert list(map(is_coroutine_function, methods)) == [is_async] * len(methods)
+            assert list(map(inspect.iscoroutinefunction, methods)) == [is_async] * len(methods)
             assert list(inspect.signature(bank.charge_twice).parameters) == ["amount"]
             assert await bank.left() == 100
 

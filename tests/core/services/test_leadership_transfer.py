@@ -141,5 +141,5 @@ async def test_a_transfer_to_a_lagging_node_times_out_and_the_leader_goes_on() -
         cluster.hub.pre_hook = None
         try:
             await leader.client_write(Put("b", b"1"))
-        except (ForwardToLeader, QuorumNotEnough):
+        except ForwardToLeader, QuorumNotEnough:
             pytest.fail("a hand-over that failed must not cost leadership")

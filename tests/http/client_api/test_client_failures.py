@@ -72,7 +72,7 @@ async def rogue(post: bytes | None, *, get: bytes | str | None = "members") -> A
                 assert isinstance(answer, bytes)
                 writer.write(answer)
                 await writer.drain()
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             pass
         finally:
             writer.close()

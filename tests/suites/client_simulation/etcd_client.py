@@ -122,7 +122,7 @@ class EtcdClient:
                             raise Compacted("the watch was cancelled", oldest=int(result.get("compact_revision", 0)))
                         if events := result.get("events"):
                             from_revision = int(events[-1]["kv"]["mod_revision"]) + 1
-                            yield list(map(_event, events, [*events[1:], None]))
+                            yield list(map(_event, events, [*events[1:], None], strict=False))
                         elif not result.get("created"):
                             from_revision = _revision(result) + 1
 

@@ -44,7 +44,7 @@ class _Watch(NamedTuple):
     lines: Iterator[bytes]
 
 
-def transcript(ports: Sequence[int], seed: int, count: int) -> Generator[Exchange, None, None]:
+def transcript(ports: Sequence[int], seed: int, count: int) -> Generator[Exchange]:
     """Send ``count`` random requests to an empty server, and some more to read their watches to the end."""
     with closing(_Client(ports, seed)) as client:
         yield client.ask("kv/put", {"key": KEYS[0]})
@@ -58,7 +58,7 @@ def transcript(ports: Sequence[int], seed: int, count: int) -> Generator[Exchang
         yield from client.finish_watches()
 
 
-def assert_equal(expected: Sequence[Exchange], actual: Generator[Exchange, None, None]) -> None:
+def assert_equal(expected: Sequence[Exchange], actual: Generator[Exchange]) -> None:
     with closing(actual):
         for number, (ours, theirs) in enumerate(zip(actual, expected, strict=True)):
             assert ours == theirs, (

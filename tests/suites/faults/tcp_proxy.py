@@ -99,7 +99,6 @@ class Proxy:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Python 3.11 logs an error if a task that start_server has created is cancelled.
         task = asyncio.create_task(self._serve(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -144,7 +143,7 @@ class Connection:
                 asyncio.create_task(self._pump(out_reader, writer, self._target, self._source, repeats=False)),
             ]
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # the node is not listening now, or this connection was cut
         finally:
             for pump in pumps:

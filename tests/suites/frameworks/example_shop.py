@@ -117,9 +117,7 @@ class Shop:
 
 
 def installed(program: str) -> str:
-    """Return the path of ``program``, or skip the test. uWSGI must be built for this version of Python."""
-    if program == "uwsgi" and not Path(sys.executable).with_name(program).exists():
-        program = f"uwsgi_python3{sys.version_info.minor}"
+    """Return the path of ``program``, or skip the test."""
     return shutil.which(program, path=PATH) or pytest.skip(f"{program} is not installed")
 
 

@@ -165,7 +165,7 @@ def packed(random: Random, valid: bytes) -> bytes:
     """Change one value in the MessagePack document ``valid``, and sometimes also edit the encoded bytes."""
     try:
         data = msgspec.msgpack.encode(warped(random, msgspec.msgpack.decode(valid)))
-    except (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError):
+    except msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError:
         return mutated(random, valid)
     return mutated(random, data) if random.randrange(4) == 0 else data
 
@@ -177,7 +177,7 @@ def written(random: Random, valid: bytes) -> bytes:
     """
     try:
         text = json.dumps(warped(random, json.loads(valid)), default=lambda value: value.hex())
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return mutated(random, valid)
     if random.randrange(6) == 0:
         text = text.replace("}", ', "key": 1, "key": 2}', 1)

@@ -65,7 +65,7 @@ def test_nonsense_with_right_checksums_causes_only_typed_errors(seeds, tmp_path,
             with closing(store_in(tmp_path)) as log:
                 log.open()
                 log.payload_bytes(model.entries[0].index if model.entries else 0, 2**63)
-        except (StorageError, IdentityError):
+        except StorageError, IdentityError:
             refused += 1
         except Exception as error:
             pytest.fail(f"seed {seed}: {error!r}")

@@ -52,8 +52,6 @@ def run(python, host, clusters, folder):
 @pytest.mark.thorough(only="anyio_cancellation|second_ctrl_c|odd_folder|with_freeze_gc|profilers")
 def test_a_host_is_served_and_left_alone(host, clusters, tmp_path):
     pytest.importorskip("freezegun", reason="needs `uv run --group hosts`")
-    if host == "eager_tasks" and sys.version_info < (3, 12):
-        pytest.skip("not applicable: eager tasks came with Python 3.12")
     run(sys.executable, host, clusters, tmp_path)
 
 

@@ -41,5 +41,5 @@ async def _is_unused(invocation: Invocation, folder: ClusterFolder, node: LocalN
         parts = parts_of(settings_of(invocation, flags | {"state_machine": "kv"}), read_only=True)
         async with open_store(parts.log, parts.snapshots, parts.context) as store:
             return await store.log.read_state() == LogState() and await store.snapshots.current() is None
-    except (RaftError, CliError):
+    except RaftError, CliError:
         return False

@@ -32,7 +32,7 @@ else:
 def find(pid: int) -> psutil.Process | None:
     try:
         return psutil.Process(pid)
-    except (psutil.Error, ValueError, OverflowError):
+    except psutil.Error, ValueError, OverflowError:
         return None
 
 

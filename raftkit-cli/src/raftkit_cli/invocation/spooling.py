@@ -27,7 +27,7 @@ _ON_DISK = "/var/tmp"
 """Many systems keep /tmp in memory."""
 
 
-class _Copy(type(Path())):  # type: ignore[misc]  # Path itself can be subclassed only from Python 3.12 on
+class _Copy(Path):
     """The path of a copy. Messages show the name that the user has given."""
 
     given = ""

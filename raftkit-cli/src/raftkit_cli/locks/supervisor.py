@@ -61,7 +61,7 @@ def send(pid: int, number: int) -> bool:
     """Signal a process, or a process group if ``pid`` is negative. Returns whether the signal could be sent."""
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -257,7 +257,7 @@ async def _inspect_log(settings: NodeSettings) -> _Log:
     url = _masked(settings.storage)
     try:
         identity = await _read_identity(settings)
-    except (StorageCorrupt, StoreLostWrites):
+    except StorageCorrupt, StoreLostWrites:
         return _Log(url, "exists")
     except RaftError as error:
         return _Log(url, "unknown", problem=f" ({error.message})")

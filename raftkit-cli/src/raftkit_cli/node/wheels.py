@@ -54,7 +54,7 @@ def warnings_about_machine(wheels: Sequence[Path], state_machine: str, plugins: 
         return _warnings_about_module(wheels, import_target(url)[0])
     try:
         plugins.find("state_machine", url.scheme)
-    except (BrokenPlugin, DuplicateScheme):
+    except BrokenPlugin, DuplicateScheme:
         pass  # the nodes have their own installation
     except UnknownScheme as error:
         if _CLASS.fullmatch(state_machine) and not any(map(_has_plugin, wheels)):

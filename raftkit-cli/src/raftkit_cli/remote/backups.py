@@ -272,7 +272,7 @@ class Backup:
 
 async def _staggered(
     jobs: Iterable[Callable[[], Coroutine[Any, Any, T | None]]], patience_s: float
-) -> AsyncGenerator[T, None]:
+) -> AsyncGenerator[T]:
     """Yield the results of ``jobs`` that are not None, as they come. The next job starts when one has ended, or after
     ``patience_s``. Closing the generator cancels those that still run."""
     waiting = list(jobs)

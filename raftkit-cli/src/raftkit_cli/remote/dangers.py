@@ -38,7 +38,7 @@ async def _missing_voters(client: ClusterClient, cluster: ClusterStatus, timeout
         try:
             async with asyncio.timeout(timeout_s):
                 autopilot = await client.autopilot_status()
-        except (RaftError, TimeoutError):  # the verdict names that trouble
+        except RaftError, TimeoutError:  # the verdict names that trouble
             return []
     if autopilot.policy is not None and voters >= autopilot.policy.voters:
         return []

@@ -286,9 +286,9 @@ class Importer:
         if len(batch) > 1 and self._has_transactions:
             try:
                 await self._client.kv_transaction([Put(item.key, item.value) for item in batch])
-            except (LevelTooLow, ConfigError):
+            except LevelTooLow, ConfigError:
                 self._has_transactions = False
-            except (BadCommand, RequestTooLarge):  # the nodes' max_entry_bytes is smaller than usual
+            except BadCommand, RequestTooLarge:  # the nodes' max_entry_bytes is smaller than usual
                 await self._write(batch[: len(batch) // 2])
                 await self._write(batch[len(batch) // 2 :])
                 return

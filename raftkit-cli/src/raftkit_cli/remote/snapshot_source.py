@@ -52,7 +52,7 @@ class Source:
         async with aclosing(self._chunks()) as chunks:
             yield chunks
 
-    async def _chunks(self) -> AsyncGenerator[bytes, None]:
+    async def _chunks(self) -> AsyncGenerator[bytes]:
         options = {"outvoted": True} if self.is_outvoted else {}  # a plugin's client may lack the parameter
         while True:
             try:

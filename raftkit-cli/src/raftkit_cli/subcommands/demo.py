@@ -206,7 +206,7 @@ def _sigterm_cancels() -> Iterator[Callable[[], bool]]:
 
     try:
         loop.add_signal_handler(signal.SIGTERM, cancel)
-    except (NotImplementedError, RuntimeError, ValueError):  # Windows, or not the main thread
+    except NotImplementedError, RuntimeError, ValueError:  # Windows, or not the main thread
         yield lambda: False
         return
     try:

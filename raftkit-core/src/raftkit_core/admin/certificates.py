@@ -76,7 +76,7 @@ def examine(calling: ssl.SSLContext, called: ssl.SSLContext, *hosts: str) -> Own
     for host in hosts:
         try:
             _handshake(calling, called, host.rstrip("."))  # as a connection does
-        except (ssl.SSLError, ValueError):  # ValueError: ``host`` is not a valid host name
+        except ssl.SSLError, ValueError:  # ValueError: ``host`` is not a valid host name
             problems.append(f"it does not name {host}, where they call this node")
     valid_from, valid_until = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
     return OwnCertificate(certified_ids(certificate), valid_from, valid_until, tuple(problems))

@@ -220,7 +220,7 @@ def parse_expiry(text: str) -> datetime:
     try:
         found = datetime.fromisoformat(text)
         return found.astimezone(UTC) if found.tzinfo else found.replace(tzinfo=UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError("an expiry is a date such as 2031-01-31, or a time such as 2031-01-31T18:00+01:00") from None
 
 

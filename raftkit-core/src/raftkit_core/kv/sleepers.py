@@ -15,7 +15,7 @@ class Cursor:
         self.low, self.high = low, high
         self.next = next_revision
         """The first revision that was not read. It lags behind while the watch sleeps."""
-        shared = len(list(takewhile(bool, map(str.__eq__, low, high))))
+        shared = len(list(takewhile(bool, map(str.__eq__, low, high, strict=False))))
         if len(high) == shared + 1 <= len(low) and ord(high[shared]) == ord(low[shared]) + 1:
             shared += 1  # the keys with the prefix "ab" end at "ac"
         self.prefix = low[:shared]

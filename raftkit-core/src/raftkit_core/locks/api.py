@@ -245,13 +245,13 @@ class LockClient:
         current = await keeper.calls.line(_enter(REGISTRY, name).name, None, keeper.timeout)
         return current.holders
 
-    def watch_members(self, name: str) -> AsyncGenerator[list[Holder], None]:
+    def watch_members(self, name: str) -> AsyncGenerator[list[Holder]]:
         """Yield the list of :meth:`members` now and after each change, never an older list after a newer one. Fast
         changes may be skipped. After the first list, it retries through outages. It never ends by itself: leave it by
         ``break`` in an ``aclosing`` block."""
         return LastingWatch(partial(self._member_lists, name))
 
-    async def _member_lists(self, name: str) -> AsyncGenerator[list[list[Holder]], None]:
+    async def _member_lists(self, name: str) -> AsyncGenerator[list[list[Holder]]]:
         keeper = self._place_keeper()
         known = _enter(REGISTRY, name).name
         current = await keeper.calls.line(known, None, keeper.timeout)

@@ -30,9 +30,6 @@ from raftkit_core.types.messages import (
 )
 from raftkit_core.types.snapshot import SnapshotSource
 
-_APPEND_ENTRIES = Kind.APPEND_ENTRIES
-"""A module constant, because looking up an enum member is slow in Python 3.11."""
-
 
 class LaneNetwork(RaftNetwork):
     """Base class for the client of one peer, with separate control and data channels. A transport only has to implement
@@ -62,7 +59,7 @@ class LaneNetwork(RaftNetwork):
         return await self._control.hello(timeout)
 
     def append_entries(self, request: AppendEntriesRequest, timeout: float) -> Reply[AppendEntriesResponse]:
-        return self._data.call(_APPEND_ENTRIES, self._encoder.encode(request), timeout)
+        return self._data.call(Kind.APPEND_ENTRIES, self._encoder.encode(request), timeout)
 
     def heartbeat(self, request: HeartbeatRequest, timeout: float) -> Reply[AppendEntriesResponse]:
         if (shared := self.share_heartbeat(request, timeout)) is not None:

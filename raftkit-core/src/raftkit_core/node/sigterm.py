@@ -119,8 +119,7 @@ def _end() -> None:
 
 
 def _end_after(seconds: float) -> bool:
-    """Start a timer that ends the process after ``seconds``. Returns False if the timer cannot be started, as in Python
-    3.12.0 to 3.12.2 once the main thread has ended."""
+    """Start a timer that ends the process after ``seconds``. Returns False if the timer cannot be started."""
     timer = threading.Timer(seconds, _end)
     timer.name = "raftkit-exit"
     timer.daemon = True

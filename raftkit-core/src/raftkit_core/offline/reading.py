@@ -55,7 +55,7 @@ class SavedData(DataCalls):
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    async def _frames(self, machine: str, attributes: Sequence[str]) -> AsyncGenerator[bytes, None]:
+    async def _frames(self, machine: str, attributes: Sequence[str]) -> AsyncGenerator[bytes]:
         saved = _inspected(self._path, machine)
         reader = await read_snapshot(with_checkpoints(pieces(self._path)))
         async for chunk in reader.machine_chunks():
@@ -74,7 +74,7 @@ class SavedData(DataCalls):
         layout = max((each.layout for each in (backup.header.identity.levels or {}).values()), default=b"")
         sections = backup.entries()
 
-        async def batches() -> AsyncGenerator[list[AppliedEffect], None]:
+        async def batches() -> AsyncGenerator[list[AppliedEffect]]:
             for entries in sections:
                 yield [
                     AppliedEffect(own, entry.index, envelope.body, layout)

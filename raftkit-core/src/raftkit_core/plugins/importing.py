@@ -129,6 +129,6 @@ def _parameters(found: Any) -> frozenset[str]:
     """The names of the keyword arguments that ``found`` takes."""
     try:
         parameters = inspect.signature(found).parameters.values()
-    except (TypeError, ValueError):  # not callable, or a builtin without a signature
+    except TypeError, ValueError:  # not callable, or a builtin without a signature
         return frozenset()
     return frozenset(each.name for each in parameters if each.kind is not each.POSITIONAL_ONLY)

@@ -213,7 +213,7 @@ def _accepts(factory: Callable[..., Any], count: int) -> bool:
     """Whether ``factory`` can be called with ``count`` positional arguments."""
     try:
         inspect.signature(factory).bind(*range(count))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import sys
 from collections.abc import Callable
@@ -76,11 +75,7 @@ class CallMaker:
     def __init__(self, function: Any) -> None:
         self.function = function
         self._begin = wraps(function)(self._beginning(function))
-        self._begin_async = wraps(function)(self._beginning(function))
-        if sys.version_info >= (3, 12):
-            inspect.markcoroutinefunction(self._begin_async)
-        else:
-            vars(self._begin_async)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+        self._begin_async = inspect.markcoroutinefunction(wraps(function)(self._beginning(function)))
 
     def _beginning(self, function: Any) -> Callable[..., Any]:
         """Return a new function that makes a call of ``function`` for an instance."""

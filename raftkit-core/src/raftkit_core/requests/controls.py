@@ -53,7 +53,7 @@ class Trigger:
         machine has applied, are deleted."""
         try:
             index = int(min(upto, 2**63))
-        except (TypeError, ValueError, ArithmeticError):
+        except TypeError, ValueError, ArithmeticError:
             raise BadRequest(f"upto must be a log index, not {upto!r}") from None
         self._core.call(self._core.event(Engine.handle_trigger_purge), index)
 

@@ -391,7 +391,7 @@ class Forwarder:
                 leader = error.leader
         try:
             return await self._forward(leader, operation, timeout)
-        except (OutcomeUnknown, Unreachable):
+        except OutcomeUnknown, Unreachable:
             self._core.contact.call_failed.set()
             raise
 
@@ -473,7 +473,7 @@ class Forwarder:
         except Overloaded:
             is_refused = True
             raise
-        except (OutcomeUnknown, asyncio.CancelledError):
+        except OutcomeUnknown, asyncio.CancelledError:
             is_on_its_way = True
             raise
         finally:

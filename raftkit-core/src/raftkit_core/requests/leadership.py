@@ -182,7 +182,7 @@ class _BlockingTerm(Blocking):
     write = blocking(Leadership.write)
     read = blocking(Leadership.read)
 
-    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> Generator[Any, None, None]:
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> Generator[Any]:
         return self._thread.iterated(lambda: self._term.watch_query(query, consistency))
 
 
@@ -269,7 +269,7 @@ async def hold_leadership(
         try:
             if await are_tokens_raised(TOKENS_TIMEOUT):
                 break
-        except (ForwardToLeader, QuorumNotEnough, NotApplied, OutcomeUnknown):
+        except ForwardToLeader, QuorumNotEnough, NotApplied, OutcomeUnknown:
             await asyncio.sleep(LEADERSHIP_RETRY_SECONDS)  # this node may have lost leadership: wait again
     held = LeadershipTerm(core, reads, writes)
     watcher = _Watcher(core, held)

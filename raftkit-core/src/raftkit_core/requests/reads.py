@@ -134,7 +134,7 @@ class LinearizableReads:
 
     def __init__(self, core: _View) -> None:
         self._core = core
-        self._loop = asyncio.get_running_loop()  # asking for it costs a system call in Python 3.11
+        self._loop = asyncio.get_running_loop()
         max_wait = core.engine.config.heartbeat_interval
         self._shared = SharedReadIndex(core.waiting, core.stalls.now, self._ask_read_index, max_wait)
         ask_with_time = partial(self._ask_read_index, with_time=True)

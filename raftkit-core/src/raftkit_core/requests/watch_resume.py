@@ -95,7 +95,7 @@ async def skip_unchanged(core: LogView, keys: Keys, revision: int) -> int:
         try:
             chunk = await gap.chunk_with(core, start, ring.oldest)
         # The entries were purged meanwhile or are unreadable, so a change cannot be ruled out.
-        except (StorageError, BadCommand, ValueError):
+        except StorageError, BadCommand, ValueError:
             return revision
         if chunk.may_change(low, high, start):
             return revision

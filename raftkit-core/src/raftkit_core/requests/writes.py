@@ -288,7 +288,7 @@ class Writes:
             began = self._core.clock.monotonic()
             try:
                 return await self._core.propose(payload, timeout, command=decoded)
-            except (ForwardToLeader, QuorumNotEnough):  # perhaps after it was held
+            except ForwardToLeader, QuorumNotEnough:  # perhaps after it was held
                 timeout = max(began + timeout - self._core.clock.monotonic(), 0.001)
         caller = current_caller.get().id + self._caller_offset
         return self._response(await self._forwarder.call(Write(body, None, caller), timeout, is_checked=True))
@@ -387,7 +387,7 @@ class Writes:
             if serials is None:
                 made = list(map(self.envelopes.of, commands))
             else:
-                made = list(map(self.envelopes.of_once, commands, serials))
+                made = list(map(self.envelopes.of_once, commands, serials, strict=False))
             loop = asyncio.get_running_loop()
             earlier = [loop.create_future() for _ in made[1:]] if len(made) > 1 else []
             last = LastWrite(earlier, loop)

@@ -179,7 +179,7 @@ class SnapshotBuilder:
             raise StorageError(message, subject="snapshot", verb="write") from None
         return chunks
 
-    async def _while_space_lasts(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    async def _while_space_lasts(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
         """Raise ``StorageFull`` before the disk is full, because a log write that failed then would stop the node."""
         kept_bytes = min(LOG_SPACE_BYTES, await self._free_bytes() / 8)
         allowed_bytes = 0.0

@@ -79,7 +79,7 @@ async def timed_chunks(
     machine: Any,
     waits_again: Callable[[], None],
     ended: Callable[[], None],
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the chunks of a state machine's snapshot, and report if producing one blocks the event loop."""
     async with aclosing(timed_items(chunks, stalls, machine, "snapshot")) as timed:  # type: ignore[type-var]
         async for chunk in timed:

@@ -326,7 +326,7 @@ class Levels:
         for root, type_ in self._types.items():
             try:
                 info = self._infos[root] = self._infos.get(root) or self._type_info(type_)
-            except (TypeError, NameError):
+            except TypeError, NameError:
                 continue  # msgspec does not know these types
             if not isinstance(info, inspect.AnyType) and reader.is_known(info):
                 reader.add(root, reader.describe(root, info), getattr(type_, "__name__", str(type_)))

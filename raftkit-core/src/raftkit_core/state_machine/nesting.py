@@ -33,8 +33,7 @@ _former_limits: list[tuple[int, int]] = []
 def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
     """Call ``function(argument)``. After a RecursionError, call it again in a thread with a large stack.
 
-    Raises: RecursionError if the second call also runs out of stack. Python 3.12 stops at a nesting depth of about
-    1,500, however large the stack is.
+    Raises: RecursionError if the second call also runs out of stack.
     """
     try:
         return function(argument)

@@ -64,7 +64,7 @@ def unstorable_value(state: Any) -> str | None:
         if not field_names(kind) and not issubclass(kind, (dict, *_ITERABLE_TYPES)):
             try:
                 msgspec.msgpack.encode(values)
-            except (TypeError, ValueError, OverflowError):
+            except TypeError, ValueError, OverflowError:
                 return f"{kind.__name__} at {path}"
     return None
 

@@ -58,7 +58,7 @@ class FolderSnapshot(AsyncIterator[bytes]):
         await in_thread(self.close)
 
 
-def _rows_of(folder: Path, prefix: str) -> Generator[_Row, None, None]:
+def _rows_of(folder: Path, prefix: str) -> Generator[_Row]:
     for path in sorted(folder.iterdir()):
         name = prefix + path.name
         mode = path.lstat().st_mode

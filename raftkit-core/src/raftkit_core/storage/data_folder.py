@@ -175,7 +175,7 @@ class DataFolder:
         with self._guard.translating("read"):
             try:
                 content = (self.path / self._name).read_bytes()
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return None
         try:
             rejoin = decode_rejoin(content)

@@ -207,7 +207,7 @@ def available_memory() -> int | None:
     try:
         with open("/proc/meminfo", "rb") as lines:
             return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(b"MemAvailable:"))
-    except (OSError, ValueError, IndexError, StopIteration):
+    except OSError, ValueError, IndexError, StopIteration:
         return None
 
 

@@ -233,7 +233,7 @@ class EntryLog(MutableSequence[Entry]):
         first, kind = batches[0].first, batches[0].kind
         payloads = list(chain.from_iterable(map(_payloads, batches)))
         run = zip(repeat(first.leader_id), range(first.index, first.index + len(payloads)), repeat(kind))
-        if not all(map(eq, map(_run_position, batches), run)):
+        if not all(map(eq, map(_run_position, batches), run, strict=False)):
             return False
         self._add(first, kind, payloads, map(_time_ms, batches))
         return True
@@ -245,7 +245,7 @@ class EntryLog(MutableSequence[Entry]):
         indexes = range(first.log_id.index, last.log_id.index + 1)
         if (
             len(indexes) == len(entries)
-            and all(map(eq, map(_index, entries), indexes))
+            and all(map(eq, map(_index, entries), indexes, strict=False))
             and all(map(eq, map(_kind, entries), repeat(first.kind)))
             and all(map(eq, map(_leader_id, entries), repeat(first.log_id.leader_id)))
         ):

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar  # only type checkers need TypeVar defaults
-
-    T = TypeVar("T", default=Any)
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")
+T = TypeVar("T", default=Any)
 
 
 class ClientWriteResponse(msgspec.Struct, Generic[T], frozen=True, eq=False, gc=False):

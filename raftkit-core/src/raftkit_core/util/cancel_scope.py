@@ -26,8 +26,7 @@ class CancelScope:
         if asyncio.current_task() is not self._task:
             self._cancel()
         elif self._soon is None:
-            # Cancel from a callback, because before Python 3.13 a task cannot undo a cancellation that it has requested
-            # itself.
+            # Cancel from a callback, so that a block which ends without another await is never cancelled.
             self._soon = asyncio.get_running_loop().call_soon(self._cancel)
 
     def _cancel(self) -> None:

@@ -15,7 +15,7 @@ from raftkit_core.util.tasks import as_future, clean_up
 T = TypeVar("T")
 
 
-class LastingWatch(AsyncGenerator[T, None]):
+class LastingWatch(AsyncGenerator[T]):
     """Yields, one by one, the items of the batches that the endless generator ``batches()`` produces. After an error,
     ``batches`` is called again, and the new generator must continue where the old one stopped.
 
@@ -23,9 +23,9 @@ class LastingWatch(AsyncGenerator[T, None]):
     cancelled when this object is closed or garbage-collected.
     """
 
-    def __init__(self, batches: Callable[[], AsyncGenerator[Sequence[T], None]]) -> None:
+    def __init__(self, batches: Callable[[], AsyncGenerator[Sequence[T]]]) -> None:
         self._resume = batches
-        self._batches: AsyncGenerator[Sequence[T], None] | None = None
+        self._batches: AsyncGenerator[Sequence[T]] | None = None
         self._is_closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._ready: deque[T] = deque()
@@ -76,7 +76,7 @@ class LastingWatch(AsyncGenerator[T, None]):
                 self._reading.get_loop().call_soon_threadsafe(self._reading.cancel)
 
 
-async def _close_after(reading: asyncio.Future[Any] | None, batches: AsyncGenerator[Any, None]) -> None:
+async def _close_after(reading: asyncio.Future[Any] | None, batches: AsyncGenerator[Any]) -> None:
     if reading is not None:
         await asyncio.wait([reading])
     await batches.aclose()

@@ -105,7 +105,7 @@ def _warn_once(path: Path, _content: bytes, problem: str) -> None:
 def has_revocation_list(path: Path) -> bool:
     try:
         return any(block.label == _REVOCATION_LIST for block in _blocks(read_bytes(path)))
-    except (OSError, TooLarge):
+    except OSError, TooLarge:
         return False
 
 

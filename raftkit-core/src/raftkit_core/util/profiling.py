@@ -35,8 +35,7 @@ def beside_profilers(function: Callable[..., T], *args: Any) -> T:
 def profiled(hook: Callable[[FrameType, str, Any], object] | None) -> Iterator[None]:
     """Set ``hook`` as this thread's profiler for the block, and pause the garbage collector meanwhile.
 
-    The hook would take the collector's callbacks and finalizers for calls of the block. And before Python 3.11.3, the
-    collector can read freed memory while a hook is set (CPython issue 101975).
+    The hook would take the collector's callbacks and finalizers for calls of the block.
     """
     before = sys.getprofile()
     pauses = hook is not None and gc.isenabled()

@@ -17,7 +17,7 @@ def safe_repr(method: Callable[[T], str]) -> Callable[[T], str]:
     def shown(self: T) -> str:
         try:
             return method(self)
-        except (AttributeError, RuntimeError):
+        except AttributeError, RuntimeError:
             return object.__repr__(self)
 
     return shown

@@ -21,7 +21,7 @@ def install_hint(*distributions: str) -> str:
     try:
         origin = json.loads(distribution("raftkit-core").read_text("direct_url.json") or "{}")
         url = f"git+{origin['url']}@{origin['vcs_info']['commit_id']}"
-    except (PackageNotFoundError, KeyError, ValueError):
+    except PackageNotFoundError, KeyError, ValueError:
         return INSTALL_PREFIX + " ".join(f"./{name}" for name in names)
     return f"for {ENVIRONMENT}: pip install " + " ".join(shell_word(f"{url}#subdirectory={name}") for name in names)
 

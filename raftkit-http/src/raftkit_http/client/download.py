@@ -38,7 +38,7 @@ async def download(
     only: str | None,
     timeout: float,
     path: str = SNAPSHOT_ROUTE,
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Download from ``only``, or else from any node. A node must be reached within ``timeout`` seconds.
 
     Raises: the node's error; Unreachable; NetworkError and StorageCorrupt for a stream that breaks off or has another
@@ -61,7 +61,7 @@ async def download(
             yield chunk
 
 
-async def spooled(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+async def spooled(chunks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     """Read ``chunks`` into a nameless temporary file, and then yield them. A node cannot tell a slow reader from one
     that has stopped, because the sockets' buffers hide its progress. What finds no room is passed on as it arrives."""
     async with aclosing(chunks):
@@ -105,7 +105,7 @@ async def _begin(session: aiohttp.ClientSession, endpoint: str, path: str) -> An
     return Answer(None, refusal)
 
 
-async def _checked(response: aiohttp.ClientResponse, endpoint: str, what: str) -> AsyncGenerator[bytes, None]:
+async def _checked(response: aiohttp.ClientResponse, endpoint: str, what: str) -> AsyncGenerator[bytes]:
     digest = hashlib.sha256()
     size = 0
     try:

@@ -33,7 +33,7 @@ async def list_keys(query: ListKeys, read_page: ReadPage, read_range: ReadRange)
     return await _joined(query, _pages(query, read_page, first))
 
 
-async def _joined(query: ListKeys, pages: AsyncGenerator[Listed, None]) -> KeyList:
+async def _joined(query: ListKeys, pages: AsyncGenerator[Listed]) -> KeyList:
     found = KeyList()
     limit = query.limit
     async with aclosing(pages):
@@ -48,7 +48,7 @@ async def _joined(query: ListKeys, pages: AsyncGenerator[Listed, None]) -> KeyLi
     return found._cut_to(limit)
 
 
-async def _ranges(query: ListKeys, read_range: ReadRange, cluster_id: str) -> AsyncGenerator[Listed, None]:
+async def _ranges(query: ListKeys, read_range: ReadRange, cluster_id: str) -> AsyncGenerator[Listed]:
     keys = KeyRange.of_prefix(query.prefix)
     left = query.limit + 1
     revision = None
@@ -65,7 +65,7 @@ async def _ranges(query: ListKeys, read_range: ReadRange, cluster_id: str) -> As
         revision = result.revision
 
 
-async def _pages(query: ListKeys, read_page: ReadPage, first: Listed) -> AsyncGenerator[Listed, None]:
+async def _pages(query: ListKeys, read_page: ReadPage, first: Listed) -> AsyncGenerator[Listed]:
     yield (page := first)
     left = query.limit + 1
     while page.more and page.items:

@@ -30,7 +30,7 @@ class DetachedResolver(AbstractResolver):
 
         try:
             threading.Thread(target=work, name="raftkit-resolver", daemon=True).start()
-        except RuntimeError:  # Python 3.12 starts no thread at exit
+        except RuntimeError:  # no thread is left, or the interpreter is finalizing
             work()
         return await asyncio.wrap_future(found)
 

@@ -241,7 +241,7 @@ async def _write(request: web.Request, response: web.StreamResponse, data: bytes
             if not response.prepared:
                 await response.prepare(request)
             await response.write(data)
-    except (OSError, aiohttp.ClientError, TimeoutError):
+    except OSError, aiohttp.ClientError, TimeoutError:
         return False
     return True
 

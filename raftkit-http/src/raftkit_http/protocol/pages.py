@@ -64,7 +64,7 @@ def encode_page(page: Range | ListPage | If | LeaseRenewal | LeaseQuestion) -> b
     """None if ``page`` cannot be encoded; the POST then says why."""
     try:
         return msgspec.msgpack.encode(page, enc_hook=as_text)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
 
 

@@ -146,7 +146,7 @@ async def next_connection(listening: socket.socket) -> tuple[socket.socket, Any]
     while True:
         try:
             return listening.accept()
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             pass
         came: asyncio.Future[None] = loop.create_future()
         try:
@@ -258,7 +258,7 @@ class Listener:
             if missing is not None and not self._sockets:
                 raise missing
             self._tasks = [asyncio.Task(self._accept(sock), name="accept") for sock in self._sockets]
-        except (OSError, MemoryError):
+        except OSError, MemoryError:
             self._close_sockets()
             raise
         self._tasks.append(asyncio.Task(self._sweep(), name="sweep connections"))

@@ -33,7 +33,7 @@ async def _follow(user, start):
         while True:
             try:
                 start.followed_by.append(await anext(feed))
-            except (Compacted, BadRequest):  # the latter until the class has switched to the leader
+            except Compacted, BadRequest:  # the latter until the class has switched to the leader
                 return
             except RaftError:
                 await user.think(3)

@@ -84,7 +84,7 @@ class Place:
             return RecordKey(encoded(self.whole(decoded(data))))
         if type(data) is not dict:
             if len(data) == len(self.positions) > 0:
-                return type(data)(map(Place.whole, self.positions, data))
+                return type(data)(map(Place.whole, self.positions, data, strict=False))
             if self.items is not None:
                 return type(data)(map(self.items.whole, data))
         elif self.keys is not None and self.values is not None and MARK not in data:

@@ -95,7 +95,7 @@ def _sources(schema: Schema, left_out: Collection[str]) -> list[bytes]:
             source = _read(path)
             if (source is None or path.suffix == ".pyc") and (checksum := _bundle_checksum(path)):
                 sources.append(checksum)  # the module's imports are unknown, so all that is bundled counts
-        except (ImportError, OSError, ValueError):
+        except ImportError, OSError, ValueError:
             source = None
         if source is None:
             if name in roots and name in sys.modules:  # a notebook has no file, but its globals show what it imports

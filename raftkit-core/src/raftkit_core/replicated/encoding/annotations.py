@@ -85,10 +85,9 @@ def declaring_class(kind: type, name: str) -> type:
 def field_annotations(annotation: Any) -> dict[str, Any]:
     """Return the annotations of the fields of a class, which may be generic, with its type variables replaced."""
     kind, variables = class_of(annotation), variables_by_class(annotation)
-    names = {each.__name__: each for base in kind.__mro__ for each in getattr(base, "__type_params__", ())}
     return {
         name: substituted(each, variables.get(declaring_class(kind, name), {}))
-        for name, each in get_type_hints(kind, localns=names or None, include_extras=True).items()
+        for name, each in get_type_hints(kind, include_extras=True).items()
     }
 
 
@@ -125,7 +124,7 @@ def _with_model_unions(annotation: Any) -> Any:
         if len(others) > 1 and all(map(models.is_model, others)):
             return models.union_of(others) | None if NoneType in members else models.union_of(others)
     replaced = tuple(map(_with_model_unions, arguments))
-    if all(map(is_, arguments, replaced)):
+    if all(map(is_, arguments, replaced, strict=False)):
         return annotation
     found = reduce(or_, replaced) if origin in (Union, UnionType) else origin[replaced]
     return Annotated[found, *metadata] if (metadata := unwrapped(annotation)[1]) else found

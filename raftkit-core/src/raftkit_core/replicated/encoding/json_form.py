@@ -29,7 +29,7 @@ encoded = msgspec.msgpack.Encoder(enc_hook=lambda key: Raw(bytes(key))).encode
 def decoded(part: Raw | bytes) -> Any:
     try:
         return msgspec.msgpack.decode(part)
-    except (TypeError, msgspec.DecodeError):  # a key is a record, so read the dict as a list of keys and values
+    except TypeError, msgspec.DecodeError:  # a key is a record, so read the dict as a list of keys and values
         data = bytes(part)
     if (size := _MAP_HEADER_BYTES.get(data[0])) is None:
         return list(map(decoded, _split(data)))
@@ -87,7 +87,7 @@ def spellings_of(word: str) -> list[str]:
     """Return the results of :func:`key_text` that ``word`` may stand for: as a node does, also read it as JSON."""
     try:
         return [word, key_text(msgspec.json.decode(word))] if len(word) <= MAX_KEY_JSON else [word]
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return [word]
 
 

@@ -197,7 +197,7 @@ class Losses(Reading):
             if isinstance(restored, list | tuple | deque) and len(given) == len(restored):
                 if are_plain(given) and given == restored:
                     return None
-                return next(filter(None, map(self.find, given, restored)), None)
+                return next(filter(None, map(self.find, given, restored, strict=False)), None)
         return None if _is_converted(given, restored) else f"{given!r:.60} would be restored as {restored!r:.60}"
 
     def _in_record(self, given: Any, record: RecordType, restored: Any, other: RecordType) -> str | None:
@@ -344,7 +344,7 @@ def _positions_and_defaults(kind: Any) -> tuple[list[str], dict[str, Any]]:
     """Return the encoded names of the fields if the record is an array, and its constant defaults."""
     try:
         info = type_info(kind)
-    except (TypeError, NameError):  # an undeclared type in a value of the type Any
+    except TypeError, NameError:  # an undeclared type in a value of the type Any
         return [], {}
     return [field.encode_name for field in info.fields] * is_array(info), constant_defaults(info)
 

@@ -101,7 +101,7 @@ def _is_attribute(instruction: dis.Instruction) -> bool:
 
 
 def _variables(instruction: dis.Instruction, verb: str) -> tuple[str, ...]:
-    """The variables of an instruction that does ``verb`` to one. From Python 3.13 on, it may have two."""
+    """The variables of an instruction that does ``verb`` to one. It may have two."""
     if f"{verb}_FAST" not in instruction.opname and f"{verb}_DEREF" not in instruction.opname:
         return ()
     return instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)

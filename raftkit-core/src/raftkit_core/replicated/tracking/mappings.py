@@ -78,7 +78,7 @@ class StateOrderedDict(_DictSubclassProxy):
         return key, self.pop(key)
 
     def __eq__(self, other: object) -> bool:
-        if isinstance(other, OrderedDict | StateOrderedDict) and not all(map(eq, self, other)):
+        if isinstance(other, OrderedDict | StateOrderedDict) and not all(map(eq, self, other, strict=False)):
             return False
         return super().__eq__(other)
 

@@ -96,7 +96,7 @@ class DataService:
             return look_up_by_index(state, state.indexes.contents[path[0]], path[1:])
         return look_up(state, path)
 
-    async def frames(self, machine: str, attributes: Sequence[str], timeout: float) -> AsyncGenerator[bytes, None]:
+    async def frames(self, machine: str, attributes: Sequence[str], timeout: float) -> AsyncGenerator[bytes]:
         """Yield the bytes of an export. Raises: NotFound, Overloaded."""
         state = await self._state(timeout, machine)
         now = self._host.now
@@ -133,7 +133,7 @@ class DataService:
         """The change feed for a reader in this process."""
         feed: Feed | None = None
 
-        async def batches() -> AsyncGenerator[list[AppliedEffect], None]:
+        async def batches() -> AsyncGenerator[list[AppliedEffect]]:
             nonlocal feed
             feed = feed or await self.feed(machine, cluster, after, follow, WRITE_TIMEOUT)
             while True:

@@ -563,7 +563,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
                 pytest.skip("this transport does not check the options of its URL")
             try:
                 other = self.factory("n3", f"{options}advertise={quote(p.address.peer)}")
-            except (ConfigError, PluginError):
+            except ConfigError, PluginError:
                 pytest.skip("this transport has no option advertise")
             try:
                 await other.serve("default", RecordingService("n3"))

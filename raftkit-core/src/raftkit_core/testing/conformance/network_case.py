@@ -97,7 +97,7 @@ async def retry(call: Callable[[], Awaitable[Any]]) -> Any:
         while True:
             try:
                 return await call()
-            except (Unreachable, NetworkError, RPCTimeout):
+            except Unreachable, NetworkError, RPCTimeout:
                 await asyncio.sleep(0.02)
 
 

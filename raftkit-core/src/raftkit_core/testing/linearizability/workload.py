@@ -97,7 +97,7 @@ async def record(
                 group.create_task(run.stop_in_time())
                 for name, client in clients:
                     group.create_task(run.run_client(name, client))
-        except ExceptionGroup as errors:  # in `except*`, Python before 3.11.4 wraps what is raised in a new group
+        except ExceptionGroup as errors:
             if all(isinstance(error, HOPELESS) for error in errors.exceptions):
                 raise errors.exceptions[0] from None
             raise

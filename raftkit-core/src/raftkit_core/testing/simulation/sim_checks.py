@@ -107,7 +107,7 @@ def durable_write(index: int, payload: bytes) -> DurableWrite | None:
         if envelope.machine != KV_MACHINE:
             return None
         command = _CODEC.decode_command(envelope.body)
-    except (msgspec.MsgspecError, ValueError, RaftError):
+    except msgspec.MsgspecError, ValueError, RaftError:
         return None
     if not isinstance(command, KvCommand | Increment):
         return None  # histories have only commands for one key; nodes/keys.py checks the others, on keys of their own
