@@ -15,7 +15,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 import sql_rules
@@ -35,8 +35,6 @@ from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.digest import digest_of
 from raftkit_core.util.durable_files import make_durable_folder, sync_data
-
-T = TypeVar("T")
 
 WAL_BYTES = 16 * 1024 * 1024
 """The ``-wal`` file grows during a restore, and while a snapshot is read. Later writes shorten it to this size."""
@@ -148,7 +146,7 @@ class SqlMachine(RaftStateMachine):
 
     # --- Writing --------------------------------------------------------------------------------------------------
 
-    async def _write(self, job: Callable[..., T], *arguments: object) -> T:
+    async def _write[T](self, job: Callable[..., T], *arguments: object) -> T:
         """Run ``job(db, *arguments)`` in a thread. If it fails, all later writes fail too (M10)."""
 
         def run() -> T:

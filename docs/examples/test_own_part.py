@@ -1,15 +1,12 @@
 """A generic part with a procedure, and a class that holds two of them."""
 
 from collections import deque
-from typing import Generic, TypeVar
 
 from raftkit_core import Part, Replicated, command, procedure, query
 from raftkit_core.testing import rehearse
 
-T = TypeVar("T")
 
-
-class Recent(Part, Generic[T]):
+class Recent[T](Part):
     items: deque[T] = deque(maxlen=100)  # noqa: RUF012 - it is never shared
 
     @command

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 
@@ -22,10 +22,9 @@ from raftkit_http import Client
 TESTS = Path(__file__).resolve().parents[1]
 RAFTKIT = str(Path(sys.executable).with_name("raftkit"))
 LIMIT_SECONDS = 180
-T = TypeVar("T")
 
 
-async def until(find: Callable[[], Awaitable[T | None]]) -> T:
+async def until[T](find: Callable[[], Awaitable[T | None]]) -> T:
     """The first true result of ``find``, which may fail to connect meanwhile. Raises: TimeoutError."""
     async with asyncio.timeout(LIMIT_SECONDS):
         while True:

@@ -29,7 +29,7 @@ import tomllib
 from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 from urllib.parse import unquote
 
 import msgspec
@@ -45,8 +45,6 @@ from raftkit_core.types.units import parse_duration_ms, parse_size_bytes, size_t
 from raftkit_core.util.passwords import masked
 from raftkit_core.util.text_files import TooLarge, read_text
 from raftkit_core.util.token_secrets import refuse_secret_as_path
-
-T = TypeVar("T")
 
 VARIABLE = re.compile(r"\$\{[^}]*\}|(?<![A-Za-z0-9])\$[A-Za-z_]\w*")
 """A variable of a shell, which a file does not expand."""
@@ -350,7 +348,7 @@ class _Reader:
                 if key not in known:
                     _unknown(f"key {key!r} in [{name}]", key, known, f"keys of [{name}]")
 
-    def _section(self, name: str, section_type: type[T]) -> T:
+    def _section[T](self, name: str, section_type: type[T]) -> T:
         table = self._tables.get(name, {})
         try:
             return msgspec.convert(table, section_type)

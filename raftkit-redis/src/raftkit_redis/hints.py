@@ -7,11 +7,7 @@ is killed before its first append-only file is complete.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from raftkit_core.errors import StorageError
-
-ErrorT = TypeVar("ErrorT", bound=StorageError)
 
 REBUILD_STATE = (
     "give the state machine another prefix (?prefix=NAME in its URL): the node then rebuilds its state, if its snapshot"
@@ -37,7 +33,7 @@ SWITCH_FILE_ON = (
 """Advice for a server without an append-only file."""
 
 
-def as_damage(error: ErrorT) -> ErrorT:
+def as_damage[ErrorT: StorageError](error: ErrorT) -> ErrorT:
     """Mark an error that shows lost or changed data. A server that is away, full or misconfigured has no damage."""
     error.is_damage = True
     return error

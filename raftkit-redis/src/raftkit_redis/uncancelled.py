@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkit_core.errors import RaftError
 
-T = TypeVar("T")
 
-
-async def uncancelled(work: Coroutine[Any, Any, T]) -> T:
+async def uncancelled[T](work: Coroutine[Any, Any, T]) -> T:
     """Run ``work`` in its own task. A cancelled caller stops waiting at once, but the work continues."""
     task = asyncio.Task(work)
     task.add_done_callback(_retrieve_error)

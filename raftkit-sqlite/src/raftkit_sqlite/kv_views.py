@@ -12,7 +12,7 @@ import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkit_core.errors import StorageError
 from raftkit_core.kv.format import encode_state
@@ -30,8 +30,6 @@ _BUSY_S = 0.1
 _IDLE_CONNECTIONS = 10
 """Enough for the spare one and for the eight concurrent reads of a client's frame."""
 _COUNT_ROWS = 20_000
-
-Result = TypeVar("Result")
 
 
 class Readers:
@@ -95,7 +93,7 @@ class Readers:
         self._all.discard(connection)
         connection.close()
 
-    async def run(self, work: Callable[[], Result]) -> Result:
+    async def run[Result](self, work: Callable[[], Result]) -> Result:
         """Run ``work`` in the thread, after earlier work. It is completed even if the caller is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
@@ -198,20 +196,20 @@ class View(KvTable, AsyncIterator[bytes]):
     async def key_from_end(self, span: Span, position: int) -> bytes | None:
         return await self._read_rows(lambda rows: rows.key_from_end(span, position))
 
-    async def _read_rows(self, read: Callable[[Rows], Coroutine[Any, Any, Result]]) -> Result:
+    async def _read_rows[Result](self, read: Callable[[Rows], Coroutine[Any, Any, Result]]) -> Result:
         path = self._readers.path
         table = table_of(self.generation)
         return await self.read(lambda connection: run_now(read(Rows(connection, path, table))))
 
-    async def read(self, work: Callable[[sqlite3.Connection], Result]) -> Result:
+    async def read[Result](self, work: Callable[[sqlite3.Connection], Result]) -> Result:
         """Run ``work`` in the view's transaction, in the readers' thread. Raises: StorageError or a subclass."""
         return await self._run(lambda: self.read_now(work))
 
-    def read_now(self, work: Callable[[sqlite3.Connection], Result]) -> Result:
+    def read_now[Result](self, work: Callable[[sqlite3.Connection], Result]) -> Result:
         """:meth:`read` in the caller's thread, for a single row while no other read is in progress."""
         return self._guarded(lambda: work(self._open_connection()))
 
-    async def _run(self, work: Callable[[], Result]) -> Result:
+    async def _run[Result](self, work: Callable[[], Result]) -> Result:
         self._unfinished += 1
         result = await self._readers.run(work)
         self._unfinished -= 1
@@ -240,7 +238,7 @@ class View(KvTable, AsyncIterator[bytes]):
             self._release()
         return chunk
 
-    def _guarded(self, work: Callable[[], Result]) -> Result:
+    def _guarded[Result](self, work: Callable[[], Result]) -> Result:
         self._readers.require_open()
         try:
             return work()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pytest
@@ -20,8 +20,6 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId
-
-T = TypeVar("T")
 
 CODEC = MsgspecCodec(Any, Any)
 DEEP = 950
@@ -42,11 +40,11 @@ def levels_of(value: Any) -> int:
     return levels
 
 
-def on_a_short_stack(function: Callable[[], T]) -> T:
+def on_a_short_stack[T](function: Callable[[], T]) -> T:
     return function()
 
 
-def on_a_long_stack(function: Callable[[], T], frames: int | None = None) -> T:
+def on_a_long_stack[T](function: Callable[[], T], frames: int | None = None) -> T:
     """Call ``function`` just below the recursion limit."""
     if frames is None:
         frame, used = sys._getframe(), 0

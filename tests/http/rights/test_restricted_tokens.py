@@ -142,8 +142,8 @@ async def test_writes_of_a_socket_keep_their_order_while_a_lease_is_looked_up(tm
         lease = (await node.ask("mine", "POST", "/v1/leases", {"ttl_ms": 600_000})).data["id"]
         commands = [PutRecord("mine/a", b"", lease), Put("mine/a", b"")] * 10
         async with node.http.ws_connect(node.url + "/v1/ws", headers=node.headers("mine")) as socket:
-            for number, command in enumerate(commands):
-                await socket.send_bytes(msgspec.msgpack.encode([number, "write", msgspec.msgpack.encode(command)]))
+            for number, each in enumerate(commands):
+                await socket.send_bytes(msgspec.msgpack.encode([number, "write", msgspec.msgpack.encode(each)]))
             answers = sorted([msgspec.msgpack.decode(await socket.receive_bytes()) for _ in commands])
         indexes = [data["log_index"] for _, _, data in answers]
         assert indexes == sorted(indexes)

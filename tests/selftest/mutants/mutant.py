@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 Harm = Literal["safety", "liveness"]
 Harness = Literal["engine", "runtime"]
-T = TypeVar("T")
-Original = Callable[..., T]
+type Original[T] = Callable[..., T]
 Plant = Callable[["Patch"], None]
 
 

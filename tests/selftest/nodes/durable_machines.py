@@ -220,7 +220,7 @@ class DurableRelease3(ReleaseOnDisk, Release3):
 
 
 RELEASES: dict[str, tuple[MakeOn, ...]] = {
-    "releases": tuple(lambda disk, make=make: make() for make in (Release1, Release2, Release3)),  # type: ignore[misc]
+    "releases": tuple(lambda disk, make=make: make() for make in (Release1, Release2, Release3)),
     "durable-releases": (DurableRelease1, DurableRelease2, DurableRelease3),
 }
 """The three versions of the state machine for upgrade tests, oldest first, in an in-memory and a durable variant."""

@@ -412,8 +412,8 @@ class RuntimeRun:
             configs = self.sim.inside(node).engine.effective.configs
             if configs:
                 found[configs] = None
-        configs = next(iter(found), ())
-        return list(configs[0]) if len(found) == len(configs) == 1 else []
+        first: Any = next(iter(found), ())
+        return list(first[0]) if len(found) == len(first) == 1 else []
 
     def _key(self, name: str) -> str:
         return self.restores.key_of(name) if self.restores else name

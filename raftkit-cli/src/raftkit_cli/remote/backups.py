@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
@@ -36,8 +36,6 @@ NEXT_SOURCE_SECONDS = 60.0
 COMPARISON_SECONDS = 2.5
 """Time in which the leader compares what the members have applied, and raises the alarm if it differs."""
 STALE_HINT = "to save what one node has, which may lack acknowledged writes: raftkit snapshot save --stale"
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -71,7 +69,7 @@ class Backup:
         endpoints, anonymous = resolve(invocation).endpoints, anonymous_clients(invocation)
         return cls(client, endpoints, wait_s, invocation.timeout_s, invocation.out.warn, anonymous, **choices)
 
-    async def take(self, store: Callable[[Source], Awaitable[T]]) -> T:
+    async def take[T](self, store: Callable[[Source], Awaitable[T]]) -> T:
         """Call ``store`` with each node that has a fitting snapshot, until it succeeds. It must use :meth:`download`.
 
         Raises: the error of the first node, if all fail.
@@ -270,7 +268,7 @@ class Backup:
         raise failure
 
 
-async def _staggered(
+async def _staggered[T](
     jobs: Iterable[Callable[[], Coroutine[Any, Any, T | None]]], patience_s: float
 ) -> AsyncGenerator[T]:
     """Yield the results of ``jobs`` that are not None, as they come. The next job starts when one has ended, or after

@@ -4,7 +4,7 @@ that both refuse the same mistakes with the same words."""
 from __future__ import annotations
 
 import reprlib
-from typing import Any, Literal, TypeVar, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
@@ -24,8 +24,6 @@ from raftkit_core.types.keys import (
 )
 from raftkit_core.types.kv import KvCommand, Transaction
 from raftkit_core.types.text import as_text
-
-Query = TypeVar("Query", bound=msgspec.Struct)
 
 _ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError)
 _WANTED = {
@@ -69,7 +67,7 @@ def checked_range(query: Range | Keys, revision: int | None = None) -> Range:
     return checked(query if isinstance(query, Range) else Range(query))
 
 
-def checked(query: Query) -> Query:
+def checked[Query: msgspec.Struct](query: Query) -> Query:
     """Return ``query`` if its fields have the declared types and limits. Raises: BadRequest."""
     try:
         decoded = _decoded(query, type(query))

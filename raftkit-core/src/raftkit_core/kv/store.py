@@ -7,11 +7,9 @@ stores that wait for a server and stores that do not. The latter call :func:`run
 from __future__ import annotations
 
 from collections.abc import Coroutine, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raftkit_core.types.keys import KeyRange, KeyRecord, Lease
-
-T = TypeVar("T")
 
 
 class RangeReader(Protocol):
@@ -49,7 +47,7 @@ class KvReader(RangeReader, Protocol):
         """Return the keys of each of the leases ``ids``, in any order."""
 
 
-def run_now(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_now[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that never suspends. This needs no event loop, so it works in any thread."""
     try:
         coroutine.send(None)

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Generic, TypeVar
 
-from raftkit_core.util.ordered_keys import K, keys_from
-
-V = TypeVar("V")
+from raftkit_core.util.ordered_keys import keys_from
 
 
-class KvView(Generic[K, V]):
+class KvView[K: (str, int, bytes), V]:
     """The keys and values of a dict as they were when this object was created. ``parts`` are its sorted keys.
 
     Nothing is copied; instead the machine calls :meth:`keep` with what it replaces. Copying a million references would

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Iterable
 from functools import partial
 from math import isnan
 from types import TracebackType
-from typing import Literal, Self, TypeVar, overload
+from typing import Literal, Self, overload
 
 from raftkit_core.errors import BadRequest, ConfigError, RaftError, WaitTimeout
 from raftkit_core.locks.client import LOCK_RETRY_SECONDS, Held, LockKeeper, LockRequest
@@ -51,10 +51,7 @@ class Use(LockRequest):
             raise self.held.lost("was lost before it was released") from cause
 
 
-UseT = TypeVar("UseT", bound=Use)
-
-
-def use_of(uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | None:
+def use_of[UseT: Use](uses: Iterable[UseT], caller: object, *, is_block: bool) -> UseT | None:
     """Choose which granted request to release; None if there is none. The newest request of ``caller`` is preferred.
     Otherwise the oldest request is chosen, because a task or thread may release a lock that another one acquired.
 

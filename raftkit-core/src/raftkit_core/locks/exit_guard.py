@@ -11,10 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import ref
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _looked_up: ContextVar[ref[partial[Any]] | None] = ContextVar("looked_up", default=None)
 
@@ -31,7 +29,7 @@ class _GuardedExit:
         return bound
 
 
-def guarded_exit(method: F) -> F:
+def guarded_exit[F: Callable[..., Any]](method: F) -> F:
     """Decorate ``__exit__`` or ``__aexit__`` so that :func:`guard` can detect the end of the ``with`` statement. The
     method must take the keyword argument ``use``, which receives the object that was passed to :func:`guard`."""
     return cast(F, _GuardedExit(method))

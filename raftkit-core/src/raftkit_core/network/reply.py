@@ -5,14 +5,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _PENDING, _ANSWERED, _FAILED, _CANCELLED = range(4)
 
 
-class Reply(Generic[T]):
+class Reply[T]:
     """Like a future with one listener, which is called as soon as the result is set.
 
     The listener must not raise; an error goes to the loop's exception handler. A reply may be awaited instead, once.

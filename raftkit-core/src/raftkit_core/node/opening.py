@@ -7,7 +7,7 @@ import functools
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, ParamSpec
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from raftkit_core.errors import ConfigError, Fatal
@@ -30,7 +30,6 @@ block can handle the failure itself."""
 
 
 _ADAPTERS = (RaftLogStorage, RaftSnapshotStorage, RaftStateMachine, RaftNetworkFactory)
-P = ParamSpec("P")
 
 
 class _Options(dict[str, Any]):
@@ -40,7 +39,7 @@ class _Options(dict[str, Any]):
         return f"<{', '.join(self)}>"
 
 
-def opening(start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, OpeningRaft]:
+def opening[**P](start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, OpeningRaft]:
     """Decorate an async function that starts a node, so that it returns an :class:`OpeningRaft` instead of a
     coroutine."""
 

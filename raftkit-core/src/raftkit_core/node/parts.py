@@ -9,7 +9,7 @@ from copy import copy
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec import UNSET
 
@@ -56,8 +56,6 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
-
-T = TypeVar("T")
 
 OPEN_SECONDS = 60.0
 """Maximum time for each adapter of a node, such as its log storage, to open."""
@@ -131,7 +129,7 @@ async def _close(close: Callable[[], Awaitable[Any]], node_id: NodeId) -> None:
         await bounded(close(), CLOSE_SECONDS, f"node {node_id}: what it had opened")
 
 
-async def opened(plugin: object, opening: Awaitable[T]) -> T:
+async def opened[T](plugin: object, opening: Awaitable[T]) -> T:
     """Await ``opening``, the call that opens the adapter ``plugin``. Raises: PluginError if it takes more than 60 s;
     any error of ``opening``."""
     name = type(plugin).__name__

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raftkit_core.config_file import NodeFile, load_node_file
 from raftkit_core.defaults import DEFAULT_NETWORK
 from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_core.util.forks import close_in_children, notice_fork
 from raftkit_core.util.loop_thread import LoopThread
-
-T = TypeVar("T")
 
 
 class GroupAddress(NamedTuple):
@@ -32,7 +30,7 @@ def address_of(args: Sequence[object], options: Mapping[str, Any]) -> GroupAddre
     return GroupAddress(options.get("group") or file.group or DEFAULT_GROUP, (node_id or file.node_id, network))
 
 
-class NodeThreads(Generic[T]):
+class NodeThreads[T]:
     """Starts a thread for the first node at an address, and stops it after the last. Thread-safe."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Literal, TypeVar
+from typing import IO, Literal
 
 import msgspec
 
@@ -34,8 +34,6 @@ from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.compression import compressor_of
 from raftkit_core.util.durable_files import open_file, sync_file, sync_folder
 from raftkit_core.util.shell_words import shell_word
-
-T = TypeVar("T")
 
 BACKUP_MAGIC = b"raftkit-backup/1\n"
 MAX_BACKUP_SECTION_BYTES = MAX_ENTRY_BYTES + 4 * 1024 * 1024
@@ -268,7 +266,7 @@ def _checksum(kind: bytes, payload: bytes) -> int:
     return zlib.crc32(payload, zlib.crc32(_CHECKED.pack(kind, len(payload))))
 
 
-def _decode(path: Path, payload: bytes, kind: type[T]) -> T:
+def _decode[T](path: Path, payload: bytes, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from raftkit_core.client.data import DataCalls, EffectSource
 from raftkit_core.errors import BadRequest, Compacted, ConfigError
@@ -21,10 +21,8 @@ from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.log_id import index_of
 from raftkit_core.util.checkpoint import with_checkpoints
 
-R = TypeVar("R", bound=Replicated)
 
-
-async def read_backup(path: Path | str, kind: type[R]) -> R:
+async def read_backup[R: Replicated](path: Path | str, kind: type[R]) -> R:
     """Load a file of ``raftkit snapshot save`` into an object of the class ``kind``. Its attributes can be read, and
     its queries awaited. Raises: StorageError; BadRequest for another class; LevelMismatch if the data does not fit."""
     if not hasattr(kind, "__raftkit__"):

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -47,9 +47,6 @@ class Contender(Protocol):
     def committed_index(self) -> int: ...
     @property
     def found_wrong(self) -> tuple[NodeId, ...]: ...
-
-
-ContenderT = TypeVar("ContenderT", bound=Contender)
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
@@ -129,7 +126,7 @@ async def _holds(store: OfflineStore, state: LogState, log_id: LogId | None) -> 
     return found[0].log_id == log_id
 
 
-def choose_survivor(candidates: Sequence[ContenderT]) -> ContenderT:
+def choose_survivor[ContenderT: Contender](candidates: Sequence[ContenderT]) -> ContenderT:
     """Return the store with the newest log. Logs are compared as in an election: by the term and leader of the last
     entry, then by its index. A store whose recovery was interrupted is always chosen first. A node whose state
     was found wrong is chosen only if there is no other.

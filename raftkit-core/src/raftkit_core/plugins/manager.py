@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import pluggy
 
@@ -73,7 +73,6 @@ if TYPE_CHECKING:
     from raftkit_core.types.adapter import AdapterContext
     from raftkit_core.types.ids import NodeId
 
-T = TypeVar("T")
 
 log = logging.getLogger("raftkit.plugins")
 
@@ -191,7 +190,7 @@ class LoadedPlugins:
                 return f"http://{endpoint}"
         return endpoint
 
-    def _adapter(self, kind: Kind, url: AdapterChoice[T], context: AdapterContext, interface: Callable[..., T]) -> T:
+    def _adapter[T](self, kind: Kind, url: AdapterChoice[T], context: AdapterContext, interface: Callable[..., T]) -> T:
         if not isinstance(url, str | AdapterUrl):
             return cast(T, make_given(url, f"{kind}={_name_of(url)}", {"context": context}, cast(type[Any], interface)))
         parsed = _parsed(url)
@@ -474,7 +473,7 @@ def load_plugins(
     return loaded
 
 
-def _make(found: Registration, interface: Callable[..., T], *arguments: object) -> T:
+def _make[T](found: Registration, interface: Callable[..., T], *arguments: object) -> T:
     """Call the factory. Raises: BrokenPlugin if it fails or makes anything but an ``interface``."""
     noun = KINDS[found.kind]
     where = f"plugin {found.plugin} ({found.distribution})"

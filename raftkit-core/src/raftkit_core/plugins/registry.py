@@ -9,7 +9,7 @@ import inspect
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
 
 from raftkit_core.errors import BadAdapterUrl, DuplicateScheme, PluginError
 from raftkit_core.plugins.url import AdapterUrl
@@ -65,9 +65,7 @@ first, and to tell the user what to install."""
 APPLICATION = "application"
 """Placeholder distribution name for a plugin that the application passes in directly."""
 
-T = TypeVar("T")
-
-AdapterChoice: TypeAlias = str | AdapterUrl | T | Callable[..., T]
+type AdapterChoice[T] = str | AdapterUrl | T | Callable[..., T]
 """How a program chooses an adapter: a URL or name, the adapter itself, or a class or function that makes it."""
 
 LogStorageFactory: TypeAlias = "Callable[[AdapterUrl, AdapterContext], RaftLogStorage]"

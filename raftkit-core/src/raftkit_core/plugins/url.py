@@ -8,13 +8,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 from urllib.parse import unquote, urlsplit
 
 from raftkit_core.errors import BadAdapterUrl, UnknownOption
 from raftkit_core.util.passwords import ESCAPING_HINT, REDACTED, has_stray_at, masked
-
-T = TypeVar("T")
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+._-]*)(?=[:?]|\Z)")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
@@ -135,7 +133,7 @@ class AdapterUrl:
             text = text[1:]
         return Path(text) if base is None else base / text
 
-    def options_as(self, options_type: type[T]) -> T:
+    def options_as[T](self, options_type: type[T]) -> T:
         """The options as a frozen msgspec Struct or dataclass; see :func:`convert_options`."""
         return convert_options(self, options_type)
 
@@ -145,7 +143,7 @@ class AdapterUrl:
             _check_known(self, ())
 
 
-def convert_options(url: AdapterUrl, options_type: type[T]) -> T:
+def convert_options[T](url: AdapterUrl, options_type: type[T]) -> T:
     """The url's options as ``options_type``: a msgspec Struct or a dataclass. Its defaults replace missing options.
 
     Each value is converted to the type of its field. A bool is ``true``, ``false``, ``1``, ``0``, or just the name of
@@ -159,7 +157,7 @@ def convert_options(url: AdapterUrl, options_type: type[T]) -> T:
         return _converted(url, options_type)
 
 
-def _converted(url: AdapterUrl, options_type: type[T]) -> T:
+def _converted[T](url: AdapterUrl, options_type: type[T]) -> T:
     import msgspec
 
     from raftkit_core.types.units import parse_duration_ms, parse_size_bytes

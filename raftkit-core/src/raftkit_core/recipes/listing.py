@@ -9,15 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import wraps
 from itertools import islice
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from raftkit_core.types.every_node import runs_on_every_node
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def limit_on_every_node(default: int) -> Callable[[F], F]:
+def limit_on_every_node[F: Callable[..., Any]](default: int) -> Callable[[F], F]:
     """Give the body of a query this default ``limit`` within a command that every node runs."""
 
     def decorate(method: F) -> F:
@@ -34,7 +31,7 @@ def limit_on_every_node(default: int) -> Callable[[F], F]:
     return decorate
 
 
-def listed(items: Iterable[T], limit: int | None, most: int) -> list[T]:
+def listed[T](items: Iterable[T], limit: int | None, most: int) -> list[T]:
     """Return the first ``limit`` items, or all. Raises: ValueError for more than ``most``."""
     is_whole = limit is None and not runs_on_every_node.get()
     if not is_whole and not 0 <= limit <= most:  # type: ignore[operator]  # a command may store this TypeError's text

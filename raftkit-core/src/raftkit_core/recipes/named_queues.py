@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import chain, islice
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -32,8 +32,6 @@ from raftkit_core.recipes.work_queue import (
     keep_latest,
 )
 
-T = TypeVar("T")
-
 MAX_QUEUES = 100
 MAX_NAME_CHARACTERS = 256
 MAX_KEY_CHARACTERS = 1024
@@ -41,14 +39,14 @@ MAX_KEY_CHARACTERS = 1024
 _INHERITED, _READY, _DELAYED, _TAKEN = range(4)  # stored format
 
 
-class NamedDelivery(Delivery[T], Generic[T], frozen=True):
+class NamedDelivery[T](Delivery[T], frozen=True):
     """A ``Delivery`` with the ``queue`` and the ``key`` of its job."""
 
     queue: str = ""
     key: str | None = None
 
 
-class NamedDeadLetter(work_queue.DeadLetter[T], Generic[T], frozen=True):
+class NamedDeadLetter[T](work_queue.DeadLetter[T], frozen=True):
     """A ``DeadLetter`` with the ``queue`` and the ``key`` of its job."""
 
     queue: str = ""
@@ -56,11 +54,11 @@ class NamedDeadLetter(work_queue.DeadLetter[T], Generic[T], frozen=True):
 
 
 # A deploy matches stored records by the names of their classes, so these two have those of WorkQueue.
-class DeadLetter(NamedDeadLetter[T], Generic[T], frozen=True):  # stored format
+class DeadLetter[T](NamedDeadLetter[T], frozen=True):  # stored format
     pass
 
 
-class _Job(work_queue._Job[T], Generic[T], frozen=True):  # stored format
+class _Job[T](work_queue._Job[T], frozen=True):  # stored format
     queue: str = ""
     key: str | None = None
     state: int = _INHERITED
@@ -81,7 +79,7 @@ class _Position(NamedTuple):
     id: int
 
 
-class NamedQueues(WorkQueue[T]):
+class NamedQueues[T](WorkQueue[T]):
     """Any number of job queues that are named at run time: ``jobs: NamedQueues[Job]``.
 
     It has all methods and guarantees of :class:`WorkQueue`. Its queues share ``max_jobs``, and need not be created or

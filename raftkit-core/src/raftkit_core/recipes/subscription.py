@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 
@@ -13,22 +13,20 @@ from raftkit_core.replicated.calls import Answers
 from raftkit_core.replicated.procedures import is_blocking
 from raftkit_core.util.waiting import pause, run_blocking
 
-T = TypeVar("T")
-
 log = logging.getLogger("raftkit")
 
 PAGE_MESSAGES = 1000
 RETRY_SECONDS = 0.5
 
 
-class Message(msgspec.Struct, Generic[T], frozen=True):
+class Message[T](msgspec.Struct, frozen=True):
     """A published ``item``. Its ``cursor`` leads to the next message of its topic. Cursors grow, with gaps."""
 
     cursor: int
     item: T
 
 
-class Subscription(Generic[T]):
+class Subscription[T]:
     """The messages of one topic. Use ``async for``, or plain ``for`` with a blocking connection.
 
     It waits through an outage, for which it logs one warning. It loses nothing if a wait for the next message is

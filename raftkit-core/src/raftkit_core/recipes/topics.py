@@ -11,15 +11,12 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import islice
-from typing import Generic, TypeVar
 
 import msgspec
 
 from raftkit_core import Part, command, index, query
 from raftkit_core.recipes.subscription import Message, Subscription
 from raftkit_core.replicated.encoding.stored_form import encode
-
-T = TypeVar("T")
 
 MAX_TOPIC_CHARACTERS = 256
 MAX_LISTED = 1000
@@ -34,13 +31,13 @@ class FellBehind(Exception):
     the messages describe."""
 
 
-class _Stored(msgspec.Struct, Generic[T], frozen=True, array_like=True, gc=False):  # stored format
+class _Stored[T](msgspec.Struct, frozen=True, array_like=True, gc=False):  # stored format
     cursor: int
     item: T
     size_bytes: int
 
 
-class Topics(Part, Generic[T]):
+class Topics[T](Part):
     """Publish and subscribe, with topics that are named at run time: ``events: Topics[str]``.
 
     A subscriber gets each message of its topic once and in order, or ``FellBehind``. All topics share one history, in

@@ -7,24 +7,22 @@ import sys
 from collections.abc import Callable
 from functools import wraps
 from types import MethodType
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Protocol, overload
 
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.calls import Call, Query
-
-S = TypeVar("S")
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _MARKED = "__raftkit_marked__"
 
 
 class _CommandDecorator(Protocol):
-    def __call__(self, method: Callable[Concatenate[S, P], R], /) -> Callable[Concatenate[S, P], Call[R]]: ...
+    def __call__[S, **P, R](
+        self, method: Callable[Concatenate[S, P], R], /
+    ) -> Callable[Concatenate[S, P], Call[R]]: ...
 
 
 @overload
-def command(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Call[R]]: ...
+def command[S, **P, R](method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Call[R]]: ...
 @overload
 def command(*, frees_space: bool) -> _CommandDecorator: ...
 def command(method: Any = None, *, frees_space: bool = False) -> Any:
@@ -51,7 +49,7 @@ def command(method: Any = None, *, frees_space: bool = False) -> Any:
     return _marked(method, is_query=False, frees_space=frees_space)
 
 
-def query(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Query[R]]:
+def query[S, **P, R](method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Query[R]]:
     """Mark a method that only reads the state. It may run twice, and in a thread.
 
     It sees the context variables and ``decimal`` settings of a caller in its own process, and its changes to them end

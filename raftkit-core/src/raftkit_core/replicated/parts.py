@@ -8,7 +8,7 @@ from raftkit_core.replicated.base import Replicated
 class Part(Replicated):
     """A replicated class that others can hold as an attribute. It may be generic::
 
-        class Stack(Part, Generic[T]):
+        class Stack[T](Part):
             items: deque[T]
 
             @command

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -40,8 +40,6 @@ from raftkit_core.util.timeouts import cancelled
 
 log = logging.getLogger("raftkit.runtime")
 
-Op = TypeVar("Op", bound=msgspec.Struct)
-T = TypeVar("T")
 LeaderJob = Callable[[LeadershipTerm], Awaitable[None]]
 
 RESTART_SECONDS = 1.0
@@ -74,7 +72,7 @@ class ServiceHost:
         """The time on this node's monotonic clock."""
         return self._core.clock.monotonic()
 
-    def handle(
+    def handle[Op: msgspec.Struct](
         self, kind: type[Op], handler: Callable[[Op, float], Awaitable[Any]], result: Any, *, idempotent: bool = False
     ) -> None:
         """Let ``handler(operation, timeout)`` run the operations of the type ``kind``, a struct whose tag names it
@@ -177,7 +175,7 @@ class ServiceHost:
         """As ``Raft.read``."""
         return await self._reads.read(fn_or_query, chosen_policy(consistency), timeout)
 
-    async def inspect(self, function: Callable[[Any], T]) -> T:
+    async def inspect[T](self, function: Callable[[Any], T]) -> T:
         """Return ``function(machine)``, called while no entry is being applied. The state may lag behind the leader's.
         This waits as long as the state machine is busy. Raises: Diverged, Overloaded."""
         self._core.check_readable()
@@ -251,7 +249,7 @@ class PluginHost(ServiceHost):
                 self._jobs.report_failure(name, error)
                 await asyncio.sleep(pause)
 
-    def handle(
+    def handle[Op: msgspec.Struct](
         self, kind: type[Op], handler: Callable[[Op, float], Awaitable[Any]], result: Any, *, idempotent: bool = False
     ) -> None:
         async def run(operation: Op, timeout: float) -> Any:

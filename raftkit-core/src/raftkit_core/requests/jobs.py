@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkit_core.errors import PluginError, StorageError
 from raftkit_core.runtime.views import StateView
@@ -14,7 +14,6 @@ from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, cancelled
 log = logging.getLogger("raftkit.runtime")
 
 Job = Callable[[], Awaitable[None]]
-F = TypeVar("F")
 
 FAILING_SECONDS = 60.0
 """For how long a job counts as failing after an error."""
@@ -87,7 +86,7 @@ async def _called(function: Callable[[], Awaitable[None]]) -> None:
     await function()
 
 
-def checked(function: F) -> F:
+def checked[F](function: F) -> F:
     """Raises: PluginError if a program has passed the result of a call, where the function itself is wanted."""
     if not callable(function):
         raise PluginError(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TypeVar
 
 from raftkit_core.errors import RaftError, RPCTimeout, Unreachable
 from raftkit_core.network.interface import RaftNetworkFactory
@@ -16,8 +15,6 @@ log = logging.getLogger("raftkit.runtime")
 
 PROBED_ADDRESSES_MAX = 64
 """Most addresses that are probed at once."""
-
-T = TypeVar("T")
 
 
 async def probe_seeds(
@@ -49,7 +46,7 @@ async def probe_seeds(
     return dict(sorted(outcomes.items()))
 
 
-async def call_transport(call: Awaitable[T], timeout: float, what: str) -> T:
+async def call_transport[T](call: Awaitable[T], timeout: float, what: str) -> T:
     """Await a call of the transport, which may be a faulty plugin. Raises: RaftError."""
     try:
         return await within(call, timeout, what)

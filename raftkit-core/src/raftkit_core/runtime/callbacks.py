@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Protocol, TypeVar, TypeVarTuple
+from typing import Protocol
 
 
 class _Part(Protocol):
@@ -17,11 +17,9 @@ class _Part(Protocol):
         """Stops the node."""
 
 
-Part = TypeVar("Part", bound=_Part)
-Arguments = TypeVarTuple("Arguments")
-
-
-def fatal_on_error(method: Callable[[Part, *Arguments], None]) -> Callable[[Part, *Arguments], None]:
+def fatal_on_error[Part: _Part, *Arguments](
+    method: Callable[[Part, *Arguments], None],
+) -> Callable[[Part, *Arguments], None]:
     """Mark a method that a timer, a future or a reply calls. Its error goes to ``self._fail``."""
 
     @wraps(method)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from typing import Generic, TypeVar
 
 from raftkit_core.errors import ConfigError, Stopped, WaitTimeout
 from raftkit_core.types.ids import NodeId
@@ -16,8 +15,6 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.metrics import RaftMetrics, ServerState
 from raftkit_core.types.vote import Vote
 from raftkit_core.util.timeouts import checked_timeout
-
-T = TypeVar("T")
 
 
 class Watchers:
@@ -35,7 +32,7 @@ class Watchers:
                 waiter.set_result(None)
 
 
-class Watch(Generic[T]):
+class Watch[T]:
     """A changing value, such as a node's metrics, that callers can read or wait on. It is computed only when read.
 
     ``async for value in watch`` gives the current value, then later ones that differ (intermediate ones may be

@@ -13,7 +13,7 @@ import logging
 import types
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import aclosing, suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from raftkit_core.clock import Clock, SystemClock
@@ -24,8 +24,6 @@ from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.util.thread_future import ThreadFuture
-
-T = TypeVar("T")
 
 
 class Busy:
@@ -58,7 +56,9 @@ def timed_steps(result: Any, stalls: StepTimer, plugin: object, method: str) -> 
     return timed
 
 
-async def timed_items(items: AsyncIterator[T], stalls: StallDetector, plugin: object, method: str) -> AsyncIterator[T]:
+async def timed_items[T](
+    items: AsyncIterator[T], stalls: StallDetector, plugin: object, method: str
+) -> AsyncIterator[T]:
     """Yield the items of a plugin's asynchronous iterator, and report if producing one blocks the event loop."""
     try:
         while True:
@@ -88,7 +88,7 @@ async def timed_chunks(
     ended()  # the machine is done; any further time is spent in the storage
 
 
-async def _watch(awaitable: Awaitable[T], stalls: StepTimer, plugin: object, method: str) -> T:
+async def _watch[T](awaitable: Awaitable[T], stalls: StepTimer, plugin: object, method: str) -> T:
     found: T = await _timed(awaitable, stalls, plugin, method)
     return found
 
@@ -185,7 +185,7 @@ class StallDetector:
             return result
         return timed_steps(result, self, plugin, method)
 
-    def run(self, function: Callable[..., T], *arguments: Any) -> T:
+    def run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call an application's ``function``, and report it if it blocks the event loop for too long."""
         started = self.now()
         try:

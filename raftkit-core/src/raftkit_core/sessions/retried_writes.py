@@ -16,7 +16,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raftkit_core.errors import (
     AccessDenied,
@@ -37,8 +37,6 @@ from raftkit_core.types.session import SessionSerial
 
 log = logging.getLogger("raftkit")
 
-SessionT = TypeVar("SessionT", bound="OwnSession")
-ResultT = TypeVar("ResultT")
 
 SESSION_FRESH_SECONDS = 10.0
 """A session takes new writes for this long after its last renewal."""
@@ -61,7 +59,7 @@ class Begun(Protocol):
     def resume(self, command: Any, timeout: float) -> Awaitable[Any]: ...
 
 
-class RetriedWritesBase(ABC, Generic[SessionT, ResultT]):
+class RetriedWritesBase[SessionT: OwnSession, ResultT](ABC):
     """Sends the writes of a client or node, which must close it. ``write_plain`` writes without a session.
     ``usual_timeout`` is the time that the retries of a write should have."""
 

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
 from raftkit_core.state_machine.interface import Codec, RaftStateMachine
 from raftkit_core.types.metrics import IndexStats, MethodStats
-
-T = TypeVar("T")
 
 CheckedEncoder: TypeAlias = Callable[[Any], tuple[bytes, Any]]
 """Returns the body of a command, and the decoded command (None if the codec does not give it)."""
@@ -86,7 +84,7 @@ class ClassMachine(RaftStateMachine[Any, Any]):
     """Whether arguments may have records with code, such as pydantic models, which are slow to decode."""
 
     @abstractmethod
-    async def in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def in_thread[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Decode or encode large calls beside the event loop."""
 
     @abstractmethod

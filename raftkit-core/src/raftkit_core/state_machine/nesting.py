@@ -11,13 +11,11 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftkit_core.config import Config
 from raftkit_core.errors import RequestTooLarge
 from raftkit_core.util.loop_thread import LastingExecutor
-
-T = TypeVar("T")
 
 MAX_COMMAND_DEPTH: Final = 500
 """Maximum depth of arrays and maps in a new command."""
@@ -30,7 +28,7 @@ _former_limits: list[tuple[int, int]] = []
 """The recursion limit and the thread stack size are process-wide, so the last deep call to end restores them."""
 
 
-def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
+def with_stack_headroom[T](function: Callable[[Any], T], argument: Any) -> T:
     """Call ``function(argument)``. After a RecursionError, call it again in a thread with a large stack.
 
     Raises: RecursionError if the second call also runs out of stack.

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import cached_property, partial
 from math import inf
 from types import FrameType
-from typing import Any, ClassVar, Never, TypeVar
+from typing import Any, ClassVar, Never
 
 import msgspec
 
@@ -38,10 +38,8 @@ from raftkit_core.testing.stale_values import StaleValues
 from raftkit_core.util.method_threads import without_variables
 from raftkit_core.util.profiling import beside_profilers, profiled
 
-R = TypeVar("R", bound=Replicated)
 
-
-def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) -> R:
+def rehearse[R: Replicated](kind: type[R], *, step_ms: int = 1000, level: int | None = None) -> R:
     """Return an object of the replicated class ``kind`` that runs without a cluster, for testing its methods:
     ``rehearse(Inventory).add("bolt", 10).result()``.
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, contextmanager
 from inspect import signature
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, TypeAlias, TypeVar, overload
+from typing import Any, TypeAlias, overload
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import BadCommand, CommandRejected, LevelMismatch, StorageError
@@ -36,8 +36,6 @@ from raftkit_core.testing.conformance.machine_case import (
 from raftkit_core.testing.rehearsal import Rehearsal
 from raftkit_core.types.adapter import AdapterContext
 
-R = TypeVar("R", bound=Replicated)
-
 _TOO_EARLY = "; keep the old form until cluster_level has risen, and migrate in apply"
 
 _Machine: TypeAlias = RaftStateMachine[Any, Any]
@@ -45,7 +43,7 @@ Make: TypeAlias = Callable[..., RaftStateMachine[Any, Any]]
 
 
 @overload
-def check_upgrade(old: type[R], new: type[Replicated], commands: Callable[[R], object]) -> None: ...
+def check_upgrade[R: Replicated](old: type[R], new: type[Replicated], commands: Callable[[R], object]) -> None: ...
 @overload
 def check_upgrade(old: Make, new: Make, commands: Iterable[Any]) -> None: ...
 def check_upgrade(old: Any, new: Any, commands: Any) -> None:

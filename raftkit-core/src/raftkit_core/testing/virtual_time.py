@@ -12,9 +12,7 @@ import heapq
 import selectors
 from collections.abc import Callable, Coroutine, Mapping
 from contextvars import Context, ContextVar
-from typing import Any, NoReturn, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NoReturn
 
 WALL_START = 1_700_000_000.0
 """Wall time, in seconds since the epoch, at virtual time 0."""
@@ -135,7 +133,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         tasks = sorted(asyncio.all_tasks(self), key=lambda task: task.get_name())
         return "\n".join(f"  {task.get_name()}: {_where(task)}" for task in tasks)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         future: asyncio.Future[T] = self.create_future()
         self.call_soon(_run_into, future, func, args)
         return future
@@ -165,7 +163,7 @@ class VirtualClock:
         return self._wall_start + self.monotonic()
 
 
-def run_virtual(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_virtual[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run ``coroutine`` to its end in virtual time, like ``asyncio.run``.
 
     Raises: VirtualDeadlock, and whatever ``coroutine`` raises.
@@ -212,7 +210,7 @@ def _refuse_files() -> NoReturn:
     raise RuntimeError("sockets, pipes and subprocesses do not exist in virtual time: use the memory network")
 
 
-def _run_into(future: asyncio.Future[T], func: Callable[..., T], args: tuple[Any, ...]) -> None:
+def _run_into[T](future: asyncio.Future[T], func: Callable[..., T], args: tuple[Any, ...]) -> None:
     """Call ``func`` and set ``future``. Like a thread, it runs even if the caller was cancelled."""
     try:
         result = func(*args)

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership
 
-T = TypeVar("T", default=Any)
 
-
-class ClientWriteResponse(msgspec.Struct, Generic[T], frozen=True, eq=False, gc=False):
+class ClientWriteResponse[T = Any](msgspec.Struct, frozen=True, eq=False, gc=False):
     """Result of a write: log id, the machine's result, and the new membership if the write changed it."""
 
     log_id: LogId

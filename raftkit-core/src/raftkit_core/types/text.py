@@ -5,11 +5,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
-
-T = TypeVar("T")
 
 
 def as_text(value: object) -> str:
@@ -20,7 +18,7 @@ def as_text(value: object) -> str:
     return str.__str__(value.value if isinstance(value, Enum) and isinstance(value.value, str) else value)
 
 
-def plain(value: T) -> T:
+def plain[T](value: T) -> T:
     """Return a small argument with all its text as ``str``. Other values stay as they are, for the caller's checks."""
     converted: Any = value
     if isinstance(value, str):

@@ -7,15 +7,13 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.tasks import as_future, clean_up
 
-T = TypeVar("T")
 
-
-class LastingWatch(AsyncGenerator[T]):
+class LastingWatch[T](AsyncGenerator[T]):
     """Yields, one by one, the items of the batches that the endless generator ``batches()`` produces. After an error,
     ``batches`` is called again, and the new generator must continue where the old one stopped.
 

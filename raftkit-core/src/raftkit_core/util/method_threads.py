@@ -9,9 +9,6 @@ from concurrent.futures import Future, wait
 from contextvars import Context, copy_context
 from threading import Lock, Thread
 from types import FrameType
-from typing import TypeVar
-
-T = TypeVar("T")
 
 SWITCH_SECONDS = 0.0005
 """Beside a busy thread, the event loop waits this long after each system call. Python's default is 5 ms."""
@@ -20,7 +17,7 @@ _switching = Lock()
 _former_intervals: list[float] = []
 
 
-class MethodThread(Future[T]):
+class MethodThread[T](Future[T]):
     """The result of ``run``, which begins at once in a thread that does not keep the process alive."""
 
     def __init__(self, run: Callable[[], T], name: str) -> None:
@@ -48,7 +45,7 @@ class MethodThread(Future[T]):
         return None if self.done() else sys._current_frames().get(self._thread.ident or 0)
 
 
-def with_short_turns(run: Callable[[], T]) -> T:
+def with_short_turns[T](run: Callable[[], T]) -> T:
     """Call ``run``. The process's switch interval is short until the last such call has ended."""
     with _switching:
         _former_intervals.append(sys.getswitchinterval())

@@ -9,20 +9,18 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
 from types import FrameType, FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkit_core.util.loop_thread import LastingExecutor
 
-T = TypeVar("T")
 
-
-def in_new_thread(function: Callable[..., T], *args: Any) -> T:
+def in_new_thread[T](function: Callable[..., T], *args: Any) -> T:
     """Call ``function`` in a thread of its own, which has an empty stack and its own profiler."""
     with LastingExecutor(1) as thread:
         return thread.submit(copy_context().run, function, *args).result()
 
 
-def beside_profilers(function: Callable[..., T], *args: Any) -> T:
+def beside_profilers[T](function: Callable[..., T], *args: Any) -> T:
     """Call ``function``, which uses :func:`profiled`. If a profiler runs that could not be put back afterwards, as any
     that is written in C, call it in a new thread."""
     # yappi's hook is invisible to sys.getprofile(), but it also sets one for new threads.

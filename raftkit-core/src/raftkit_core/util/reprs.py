@@ -7,12 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def safe_repr(method: Callable[[T], str]) -> Callable[[T], str]:
+def safe_repr[T](method: Callable[[T], str]) -> Callable[[T], str]:
     @wraps(method)
     def shown(self: T) -> str:
         try:

@@ -7,9 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-ClassT = TypeVar("ClassT", bound=type)
+from typing import Any
 
 CALLS = frozenset(
     """
@@ -39,7 +37,7 @@ traced_classes: list[TracedClass] = []
 on_new_class: list[Callable[[TracedClass], None]] = []
 
 
-def traced(
+def traced[ClassT: type](
     target: Callable[[Any], tuple[str | None, str | None]] = lambda self: (None, None), **named: Callable[..., str]
 ) -> Callable[[ClassT], ClassT]:
     """Mark a class's async methods for applications, such as ``write`` and ``kv_get``. ``target(self)`` gives the group

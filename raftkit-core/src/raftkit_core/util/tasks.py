@@ -10,26 +10,24 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 SCOPE_SECONDS = 1.0
 """How long a clean-up may delay the end of a cancel scope."""
 
 
-def as_future(awaitable: Awaitable[T]) -> asyncio.Future[T]:
+def as_future[T](awaitable: Awaitable[T]) -> asyncio.Future[T]:
     """Like ``asyncio.ensure_future``, but a new task never begins within this call."""
     if asyncio.isfuture(awaitable):
         return awaitable
     return asyncio.Task(awaitable if asyncio.iscoroutine(awaitable) else _awaited(awaitable))
 
 
-async def _awaited(awaitable: Awaitable[T]) -> T:
+async def _awaited[T](awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 
-async def shielded(work: Awaitable[T]) -> T:
+async def shielded[T](work: Awaitable[T]) -> T:
     """Await ``work``, which goes on if the caller is cancelled. ``asyncio.shield`` of Python 3.14 would then log its
     error as unhandled, even if its owner handles it."""
     future = as_future(work)
@@ -60,7 +58,7 @@ async def clean_up(work: Awaitable[object], seconds: float = SCOPE_SECONDS) -> N
     future.result()
 
 
-async def to_its_end(future: asyncio.Future[T], on_cancel: Callable[[], object] = lambda: None) -> T:
+async def to_its_end[T](future: asyncio.Future[T], on_cancel: Callable[[], object] = lambda: None) -> T:
     """As :func:`clean_up`, for work that has its own time limits and that no cancellation may interrupt. If the caller
     is cancelled, call ``on_cancel`` once, and raise CancelledError only when the future is done. ``asyncio.shield``
     would not do: anyio, or a second Ctrl-C, cancels the caller again."""

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class ThreadFuture(asyncio.Future[T]):
+class ThreadFuture[T](asyncio.Future[T]):
     """Created in the event loop's thread. Another thread calls :meth:`finish`, and again only if that raises."""
 
     def __init__(self) -> None:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from raftkit_core.errors import ConfigError, RaftError
 
-T = TypeVar("T")
-
 _TYPE_HINT = "name the type that the state machine returns"
 
 
-def command_result(result: Any, result_type: type[T]) -> T:
+def command_result[T](result: Any, result_type: type[T]) -> T:
     """Raises: RaftError with the outcome ``applied``."""
     try:
         return _converted(result, result_type)
@@ -22,7 +20,7 @@ def command_result(result: Any, result_type: type[T]) -> T:
         raise RaftError(message, hint=_TYPE_HINT, outcome="applied") from error
 
 
-def query_result(result: Any, result_type: type[T]) -> T:
+def query_result[T](result: Any, result_type: type[T]) -> T:
     """Raises: ConfigError."""
     try:
         return _converted(result, result_type)
@@ -30,7 +28,7 @@ def query_result(result: Any, result_type: type[T]) -> T:
         raise ConfigError(f"the result of the query cannot be read: {error}", hint=_TYPE_HINT) from error
 
 
-def _converted(result: Any, result_type: type[T]) -> T:
+def _converted[T](result: Any, result_type: type[T]) -> T:
     """Convert ``result`` to built-in types and then to ``result_type``. A remote client receives built-in types too, so
     an embedded node accepts the same result types as a remote client."""
     return msgspec.convert(msgspec.to_builtins(result, builtin_types=(bytes,)), result_type, str_keys=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Collection
-from typing import Any, Literal, NoReturn, TypeVar
+from typing import Any, Literal, NoReturn
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 import msgspec
@@ -23,8 +23,6 @@ from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.schema import MAX_JSON_DEPTH, MAX_LIST_KEYS, MAX_SAFE_INT
 from raftkit_http.server.disconnects import release_frames
 from raftkit_http.server.headers import is_repeated
-
-T = TypeVar("T")
 
 MAX_PARAMETERS = 32
 """Maximum number of parameters in a query."""
@@ -99,7 +97,7 @@ def require_type(request: web.Request, *allowed: str) -> str:
     return given
 
 
-def decode_json(body: bytes, into: type[T], config: Config = DEFAULT_CONFIG) -> T:
+def decode_json[T](body: bytes, into: type[T], config: Config = DEFAULT_CONFIG) -> T:
     """Decode ``body`` strictly as ``into``. Raises: BadRequest; RequestTooLarge, before any value is built, if it has
     more values than ``config`` allows."""
     if len(body) > min(config.max_request_objects, config.max_request_values):

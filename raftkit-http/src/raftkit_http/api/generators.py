@@ -12,7 +12,7 @@ Json = dict[str, Any]
 
 def for_generators(document: Json, omitting: Collection[str] = ()) -> Json:
     """Return an adjusted copy. ``omitting`` names the schemas of responses that leave out fields with their default."""
-    document = msgspec.json.decode(msgspec.json.encode(document))
+    document = msgspec.json.decode(msgspec.json.encode(document), type=Json)
     named = document["components"]["schemas"]
     operations = [each for methods in document["paths"].values() for each in methods.values()]
     bodies = [each.get("requestBody", {}) for each in operations]

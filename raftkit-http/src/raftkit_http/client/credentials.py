@@ -11,7 +11,6 @@ import ssl
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 from urllib.parse import quote
 
 from raftkit_core.errors import AccessDenied, ConfigError, RaftError
@@ -19,8 +18,6 @@ from raftkit_core.util.text_files import read_text
 from raftkit_core.util.token_secrets import Hidden, refuse_cluster_secret_as_path, refuse_secret_as_path
 from raftkit_http.protocol.schema import GROUP_HEADER
 from raftkit_http.protocol.tls import ca_context, file_stamp
-
-T = TypeVar("T")
 
 logger = logging.getLogger("raftkit_http.client")
 
@@ -102,7 +99,7 @@ class Credentials:
         return True
 
 
-class _FollowedFile(Generic[T]):
+class _FollowedFile[T]:
     """The last usable content of a file. ``read`` parses the file, or raises ConfigError."""
 
     def __init__(self, path: Path, read: Callable[[Path], T]) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import os
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import TypeVar
 
 import aiohttp
 from msgspec.structs import replace
@@ -14,8 +13,6 @@ from msgspec.structs import replace
 from raftkit_http.client.exchange import Answer, Lost, Outgoing, Progress, exchange, is_confirmed, reason_of
 from raftkit_http.client.retry import hedged
 from raftkit_http.protocol.schema import CONFIRM_HEADER, QUERY_HEADER
-
-T = TypeVar("T")
 
 
 class PatientQuery:
@@ -26,7 +23,7 @@ class PatientQuery:
         self._session = session
         self._header = {QUERY_HEADER: os.urandom(8).hex()}
 
-    def exchange(
+    def exchange[T](
         self, endpoint: str, outgoing: Outgoing, into: type[T], timeout: float, share: float
     ) -> Awaitable[Answer[T]]:
         """As ``exchange``, but the ``share`` of the time restarts whenever the node says that the query runs."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -19,8 +19,6 @@ from raftkit_http.api.decode import DEFAULT_CONFIG, decode_json
 from raftkit_http.api.middleware import Call
 from raftkit_http.etcd.failures import TOO_MANY_OPERATIONS, invalid
 from raftkit_http.protocol.printable import clean, quoted
-
-T = TypeVar("T")
 
 SMALL_REQUEST_BYTES = 16 * 1024
 """Size limit of a request that has no values. It is enough for two keys of the maximum size."""
@@ -130,7 +128,7 @@ class AuthenticateRequest(msgspec.Struct, frozen=True):
     password: str = ""
 
 
-async def read_request(call: Call, into: type[T], limit_bytes: int = SMALL_REQUEST_BYTES) -> T:
+async def read_request[T](call: Call, into: type[T], limit_bytes: int = SMALL_REQUEST_BYTES) -> T:
     """Read and decode the body. Raises: BadRequest, RequestTooLarge.
 
     As in etcd, the body may have any ``Content-Type``. Requests from web pages are refused by the check of ``Origin``.
@@ -138,7 +136,7 @@ async def read_request(call: Call, into: type[T], limit_bytes: int = SMALL_REQUE
     return decode_request(await call.body(limit_bytes), into, call.raft.config)
 
 
-def decode_request(body: bytes, into: type[T], config: Config = DEFAULT_CONFIG) -> T:
+def decode_request[T](body: bytes, into: type[T], config: Config = DEFAULT_CONFIG) -> T:
     """Decode ``body``; an empty one means ``{}``. Raises: BadRequest."""
     if body.count(b",") > MAX_FIELDS:  # base64 has no commas
         raise invalid(TOO_MANY_OPERATIONS)
@@ -164,7 +162,7 @@ def _normalised(document: Any, field: str = "") -> Any:
     return document
 
 
-def enum_value(field: str, given: Enum, values: Mapping[str, T]) -> T:
+def enum_value[T](field: str, given: Enum, values: Mapping[str, T]) -> T:
     """Look up an enum by its name, or by its number, which is its position in ``values``. Raises: BadRequest."""
     for number, (name, value) in enumerate(values.items()):
         if given in (name, number):

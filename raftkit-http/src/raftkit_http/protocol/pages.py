@@ -3,7 +3,7 @@ list of keys, or an ``If`` that reads single keys."""
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -57,9 +57,6 @@ class Listed(msgspec.Struct, frozen=True):
         return cls([item.to_key_value() for item in answer.items], answer.more, answer.revision, answer.cluster_id)
 
 
-Result = TypeVar("Result", RangeResult, Listed, IfResult, LeaseStatus)
-
-
 def encode_page(page: Range | ListPage | If | LeaseRenewal | LeaseQuestion) -> bytes | None:
     """None if ``page`` cannot be encoded; the POST then says why."""
     try:
@@ -68,7 +65,9 @@ def encode_page(page: Range | ListPage | If | LeaseRenewal | LeaseQuestion) -> b
         return None
 
 
-def decode_result(response: QueryResult, into: type[Result]) -> Result:
+def decode_result[Result: (RangeResult, Listed, IfResult, LeaseStatus)](
+    response: QueryResult, into: type[Result]
+) -> Result:
     """Raises: NetworkError."""
     try:
         return msgspec.msgpack.decode(response.result_b64 or b"", type=into)

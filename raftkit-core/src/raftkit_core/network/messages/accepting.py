@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,7 +37,6 @@ from raftkit_core.util.timeouts import cancelled, forget
 
 log = logging.getLogger("raftkit_core.network.messages")
 
-T = TypeVar("T")
 
 STRANGERS_MAX = 256
 """Limit of the connections without an accepted hello or ticket. A new one ends the oldest, so peers always get in."""
@@ -269,7 +268,7 @@ def _response_to(install: asyncio.Task[InstallSnapshotResponse]) -> bytes:
     return encode_frame(Kind.ERROR, 0, 0, encode_error(to_info(error), CHUNK_BYTES // 2))
 
 
-def _decoded(message: bytes, kind: type[T]) -> T:
+def _decoded[T](message: bytes, kind: type[T]) -> T:
     """Raises: FrameError."""
     with suppress(*DECODE_ERRORS):
         return msgspec.msgpack.decode(message, type=kind)

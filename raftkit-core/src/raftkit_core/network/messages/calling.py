@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -31,8 +30,6 @@ from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotR
 from raftkit_core.types.snapshot import SnapshotSource
 from raftkit_core.util.tasks import to_its_end
 from raftkit_core.util.timeouts import cancelled, forget
-
-T = TypeVar("T")
 
 DIAL_SECONDS = 3.0
 """The time to connect and get the response to the hello. It grows with the node's election timeout."""
@@ -162,7 +159,7 @@ class MessageNetwork(LaneNetwork):
                 await cancelled(sending, answering)
 
 
-def _outcome(task: asyncio.Task[T]) -> T:
+def _outcome[T](task: asyncio.Task[T]) -> T:
     if task.cancelled():  # a library may cancel the calls on a broken connection
         raise NetworkError("the connection of a snapshot has ended")
     return task.result()

@@ -136,7 +136,8 @@ def _reduced(error: BaseException) -> Any:
         reduced: Any = error.__reduce_ex__(_PICKLE_PROTOCOL)
         if isinstance(reduced, str):  # the name of a global
             return reduced
-        make, arguments, state = (*reduced, None)[:3]
+        make, arguments, *rest = reduced
+        state = rest[0] if rest else None
         kind = type(make(*arguments))
     except Exception:
         return _restored, (type(error), error.args, vars(error), refusal)

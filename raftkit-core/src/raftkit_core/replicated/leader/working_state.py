@@ -42,7 +42,6 @@ from raftkit_core.replicated.tracking.containers import (
     ABSENT,
     Action,
     Container,
-    ContainerT,
     StateDict,
     StatePath,
     StateSet,
@@ -111,7 +110,7 @@ class WorkingState(State):
             return value
         return self.root[name]
 
-    def own(self, parent: StateDict, key: UserValue, container: ContainerT) -> ContainerT:
+    def own[ContainerT: Container](self, parent: StateDict, key: UserValue, container: ContainerT) -> ContainerT:
         if self.interrupter is not None:
             self.interrupter.check()
         if container.transaction is not self:

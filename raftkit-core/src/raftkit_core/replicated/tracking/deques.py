@@ -7,14 +7,12 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import count
 from operator import index as as_int
-from typing import Any, Self, SupportsIndex, TypeVarTuple, final
+from typing import Any, Self, SupportsIndex, final
 
 from raftkit_core.replicated.encoding.copying import Entries
 from raftkit_core.replicated.encoding.values import PLAIN, UserValue
 from raftkit_core.replicated.tracking.containers import ABSENT, Container, StatePath, Transaction
 from raftkit_core.replicated.tracking.interrupter import interruptible
-
-Arguments = TypeVarTuple("Arguments")
 
 _get, _set = deque.__getitem__, deque.__setitem__
 
@@ -64,7 +62,9 @@ class StateDeque(deque[UserValue], Container):
             self.transaction.enlist(self)
         self.before.setdefault(self.first + index, old)
 
-    def _record(self, index: int, old: UserValue, undo: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
+    def _record[*Arguments](
+        self, index: int, old: UserValue, undo: Callable[[*Arguments], object], *arguments: *Arguments
+    ) -> None:
         """Record a change at ``index`` that is about to be made. ``undo(*arguments)`` undoes it."""
         transaction = self.transaction
         transaction.check_change()
@@ -135,7 +135,7 @@ class StateDeque(deque[UserValue], Container):
     def __contains__(self, item: object) -> bool:
         return deque.__contains__(self._compared(), item)
 
-    def index(self, item: UserValue, /, *bounds: int) -> int:
+    def index(self, item: UserValue, /, *bounds: SupportsIndex) -> int:
         return deque.index(self._compared(), item, *bounds)
 
     def count(self, item: UserValue, /) -> int:
@@ -187,17 +187,17 @@ class StateDeque(deque[UserValue], Container):
         self.extend(items)
         return self
 
-    def __imul__(self, times: int, /) -> Self:
-        if times <= 0:
+    def __imul__(self, times: SupportsIndex, /) -> Self:
+        if (count := as_int(times)) <= 0:
             self.clear()
-        self.extend(list(self) * (times - 1))
+        self.extend(list(self) * (count - 1))
         return self
 
     def clear(self) -> None:
         while self:
             self._drop(False)
 
-    def rotate(self, steps: int = 1, /) -> None:
+    def rotate(self, steps: SupportsIndex = 1, /) -> None:
         right = as_int(steps) % max(len(self), 1)
         is_leftwards = 2 * right > len(self)
         for _ in range(len(self) - right if is_leftwards else right):
@@ -208,7 +208,7 @@ class StateDeque(deque[UserValue], Container):
         self.clear()
         self.extendleft(items)
 
-    def insert(self, index: int, item: UserValue, /) -> None:
+    def insert(self, index: SupportsIndex, item: UserValue, /) -> None:
         if len(self) == self.maxlen:
             raise IndexError("deque already at its maximum size")
         at = slice(index).indices(len(self))[1]

@@ -11,12 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from threading import get_ident
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raftkit_core.replicated.encoding.values import UserValue
 from raftkit_core.replicated.tracking.containers import StateDict, StatePath
-
-T = TypeVar("T")
 
 MAX_KEYS = 256
 """A query that reads more keys, or a change of more, counts for the whole attribute."""
@@ -118,7 +116,7 @@ class _StandIn:
     __class__: Any = property(_on_whole_dict(type))  # isinstance() reads it
 
 
-class Readers(Generic[T]):
+class Readers[T]:
     """The readers of one machine's state by their slots. A change costs only as much as it outdates."""
 
     def __init__(self) -> None:

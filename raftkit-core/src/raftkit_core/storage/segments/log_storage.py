@@ -12,7 +12,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkit_core.errors import StorageError
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, StorageInfo
@@ -22,8 +22,6 @@ from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.util.tasks import shielded
 from raftkit_core.util.thread_future import ThreadFuture
-
-T = TypeVar("T")
 
 
 class SegmentLogStorage(RaftLogStorage):
@@ -62,7 +60,8 @@ class SegmentLogStorage(RaftLogStorage):
         return self._run(SegmentStore.write, batch)
 
     async def read_state(self) -> LogState:
-        return await self._run(lambda store: store.state)  # runs after all earlier writes
+        state: LogState = await self._run(lambda store: store.state)  # runs after all earlier writes
+        return state
 
     async def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
         return await self._run(SegmentStore.read, start, stop, max_bytes)
@@ -113,7 +112,7 @@ class SegmentLogStorage(RaftLogStorage):
         await self._run(SegmentStore.scrub)
         return True
 
-    def _run(self, method: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
+    def _run[T](self, method: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
         if self._thread is None:
             raise StorageError(f"{self._folder} is not open", verb="open")
         return self._thread.run(method, arguments)
@@ -130,7 +129,7 @@ class _StoreThread:
         self._thread = threading.Thread(target=self._work, name="raftkit-segments", daemon=True)
         self._thread.start()
 
-    def run(self, method: Callable[..., T], arguments: tuple[object, ...]) -> asyncio.Future[T]:
+    def run[T](self, method: Callable[..., T], arguments: tuple[object, ...]) -> asyncio.Future[T]:
         future: ThreadFuture[T] = ThreadFuture()
         self._jobs.put((method, arguments, future))
         return future

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, ClassVar, NoReturn, Protocol, TypeVar
+from typing import Any, ClassVar, NoReturn, Protocol
 
 import pytest
 
@@ -31,8 +31,6 @@ from raftkit_core.testing.power import UnsyncedFiles, files_in, put_back
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.util.loop_thread import POOL_NAME
-
-T = TypeVar("T")
 
 AT_ONCE_S = 4.0
 """Seconds within which opening an already open store must fail, even on a busy machine. This is below SQLite's own lock
@@ -378,7 +376,7 @@ async def cancelled_after(turns: int, work: Awaitable[object]) -> None:
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def settled(result: T | Awaitable[T]) -> T:
+async def settled[T](result: T | Awaitable[T]) -> T:
     """Return the result of a method that may finish at once or return an awaitable."""
     return await result if isinstance(result, Awaitable) else result
 

@@ -276,8 +276,8 @@ class LogStorageConformance(
         together = Entries(log_id(3, 0), 17, NORMAL, [b"first", b"", b"third"])
         joined = Entries(log_id(3, 3), 40, NORMAL, [b"fourth", b"fifth"], [18, 40])
         async with opened(opener) as storage:
-            for entries, committed in ((together, None), (joined, together.last)):
-                given = entries if storage.takes_columns else list(entries)
+            for columns, committed in ((together, None), (joined, together.last)):
+                given = columns if storage.takes_columns else list(columns)
                 await write(storage, LogBatch(entries=given, committed=committed))
         async with opened(opener) as storage:
             assert await read_all(storage, 0, 5) == [*together, *joined]

@@ -11,13 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from random import Random
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
 from raftkit_core.testing.simulation.script import EngineAction, RuntimeAction
-
-A = TypeVar("A", EngineAction, RuntimeAction)
 
 LONG_SECONDS = (65.0, 130.0)
 """Range of the one long period of a seed. It exceeds the minute for which a leader waits before it raises a level."""
@@ -35,7 +33,7 @@ def has_quiet_periods(seed: int) -> bool:
     return seed % 13 in (8, 12)
 
 
-def with_quiet_periods(
+def with_quiet_periods[A: (EngineAction, RuntimeAction)](
     seed: int, actions: list[A], seconds: float, requests: Collection[str]
 ) -> tuple[list[A], float, list[QuietPeriod]]:
     """Postpone ``actions``, which fill ``seconds``, to make room for the quiet periods of ``seed``.

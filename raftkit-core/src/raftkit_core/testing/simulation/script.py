@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any, Generic, Literal, Protocol, Self, TypeVar
+from typing import Any, Literal, Protocol, Self
 
 import msgspec
 
@@ -169,10 +169,7 @@ class Timed(Protocol):
     def at_s(self) -> float: ...
 
 
-A = TypeVar("A", bound=Timed)
-
-
-class Stage(ABC, Generic[A]):
+class Stage[A: Timed](ABC):
     """Collects the actions of scenes. A scene is a function that adds a hand-picked fault sequence to this object.
 
     Times in a scene count from the scene's beginning, and a scene returns its duration.
