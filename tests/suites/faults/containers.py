@@ -40,8 +40,7 @@ for pair in $files; do
   if [ "$target" = "$root/tmp" ]; then mount --bind "$source" "$target"; else mount -o bind,ro "$source" "$target"; fi
 done
 for path in /usr /bin /sbin /lib /lib64 /etc $needed; do
-  if [ -L "$path" ]; then cp -d "$path" "$root$path"
-  elif [ -d "$path" ]; then mkdir -p "$root$path"; mount -o bind,ro "$path" "$root$path"; fi
+  if [ -d "$path" ]; then mkdir -p "$root$path"; mount -o bind,ro "$path" "$root$path"; fi
 done
 mount --bind "$hosts" "$root/etc/hosts"
 mount -o remount,ro "$root"
@@ -91,7 +90,7 @@ class Container:
         container; only ``/tmp`` is writable."""
         assert self._process is None, f"{self.name} runs already"
         needed = {sys.prefix, sys.base_prefix, *(path for path in sys.path if os.path.isdir(path))}
-        needed |= {str(Path(__file__).resolve().parents[3])}
+        needed |= {str(Path(__file__).resolve().parents[3]), *map(os.path.realpath, needed)}
         setup = [
             self._root,
             self._data,
