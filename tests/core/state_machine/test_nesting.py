@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import msgspec
@@ -23,7 +24,7 @@ from raftkit_core.types.vote import LeaderId
 
 CODEC = MsgspecCodec(Any, Any)
 DEEP = 950
-"""A nesting depth that Python 3.11 can decode only if the call stack is nearly empty."""
+"""About the deepest nesting that earlier releases could write on Python 3.11."""
 
 
 def nested(levels: int) -> Any:
@@ -54,7 +55,17 @@ def on_a_long_stack[T](function: Callable[[], T], frames: int | None = None) -> 
     return function() if frames <= 0 else on_a_long_stack(function, frames - 1)
 
 
-stacks = pytest.mark.parametrize("on_stack", [on_a_short_stack, on_a_long_stack])
+def on_a_small_stack[T](function: Callable[[], T]) -> T:
+    """Code in C is limited by the bytes of its thread's stack. These do not suffice for ``DEEP``."""
+    before = threading.stack_size(192 * 1024)
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(function).result()
+    finally:
+        threading.stack_size(before)
+
+
+stacks = pytest.mark.parametrize("on_stack", [on_a_short_stack, on_a_long_stack, on_a_small_stack])
 
 
 @stacks
