@@ -1,4 +1,4 @@
-# The project's commands. They need Python 3.11 or newer, or uv, and install all else into .uv and .venv.
+# The project's commands. They need Python or uv, and install all else into .uv and .venv.
 # ARGS goes to the command, as in: make test ARGS="-k vote"
 
 UV := .uv/bin/uv

@@ -23,7 +23,7 @@ jobs:
           case $GITHUB_EVENT_NAME in
             schedule) echo "explore 60" ;;
             workflow_dispatch) .ci/release --list | sed 's/^/release /' ;;
-            *) printf '%s\n' "run lint site demo default wheels" "run slow channels" "run newest-release" \
+            *) printf '%s\n' "run lint site demo default default-on-newest wheels" "run slow channels" "run newest-release" \
                  "run hosts short simulators shortage-sample leaks-sample" ;;
           esac | jq --raw-input --raw-output --null-input '"list=\([inputs])"' >> "$GITHUB_OUTPUT"
 
@@ -37,10 +37,10 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: debian:bookworm
+      image: python:3.14-bookworm
       options: --init --privileged # the tests of real faults mount disks and make network namespaces
     steps:
-      - run: apt-get update -qq && apt-get install -qq bzip2 git procps python3-dev python3-pip
+      - run: apt-get update -qq && apt-get install -qq bzip2 procps
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the tests install earlier releases from the history

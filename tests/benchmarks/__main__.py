@@ -100,9 +100,7 @@ def main() -> None:
     ):
         parser.error("the case postgres needs `apt-get install postgresql`, and `uv run --group bench`")
     if arguments.write and _python_build() == NOT_OPTIMISED:
-        parser.error(
-            "the peers are optimised builds, so figures need such a Python too: uv run --python /usr/bin/python3"
-        )
+        parser.error("the peers are optimised builds, so figures need such a Python too: uv run --python PYTHON")
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # for 1,000 clients or groups
 
