@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from raftkit_core.errors import ConfigError
-from raftkit_core.util.tasks import as_future, clean_up
+from raftkit_core.util.tasks import as_future, clean_up, until_done
 
 
 class LastingWatch[T](AsyncGenerator[T]):
@@ -43,7 +43,7 @@ class LastingWatch[T](AsyncGenerator[T]):
                 # Retrieve the task's exception, so that asyncio logs no warning about it.
                 self._reading.add_done_callback(lambda done: done.cancelled() or done.exception())
             reading = self._reading
-            await asyncio.wait([reading])
+            await until_done(reading)
             if self._reading is reading:
                 self._reading = None
                 if reading.cancelled() or reading.exception() is not None:
@@ -76,5 +76,5 @@ class LastingWatch[T](AsyncGenerator[T]):
 
 async def _close_after(reading: asyncio.Future[Any] | None, batches: AsyncGenerator[Any]) -> None:
     if reading is not None:
-        await asyncio.wait([reading])
+        await until_done(reading)
     await batches.aclose()

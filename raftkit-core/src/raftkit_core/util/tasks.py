@@ -27,13 +27,29 @@ async def _awaited[T](awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 
+async def until_done(future: asyncio.Future[Any]) -> None:
+    """Like ``asyncio.wait([future])``, whose frame refers to the calling task. Once cancelled, that task would keep all
+    that its frames refer to, such as a watch, until the next garbage collection."""
+    waiter = asyncio.get_running_loop().create_future()
+
+    def wake(_: object) -> None:
+        if not waiter.done():
+            waiter.set_result(None)
+
+    future.add_done_callback(wake)
+    try:
+        await waiter
+    finally:
+        future.remove_done_callback(wake)
+
+
 async def shielded[T](work: Awaitable[T]) -> T:
     """Await ``work``, which goes on if the caller is cancelled. ``asyncio.shield`` of Python 3.14 would then log its
     error as unhandled, even if its owner handles it."""
     future = as_future(work)
     try:
         if not future.done():
-            await asyncio.wait([future])
+            await until_done(future)
     except asyncio.CancelledError:
         if future.done() and not future.cancelled():
             future.exception()  # the cancellation wins, and asyncio need not log this
@@ -49,7 +65,7 @@ async def clean_up(work: Awaitable[object], seconds: float = SCOPE_SECONDS) -> N
     """
     future = as_future(work)
     try:
-        await asyncio.wait([future])
+        await until_done(future)
     except asyncio.CancelledError:
         limit = asyncio.get_running_loop().call_later(seconds if await _is_cancelled_again() else 0, future.cancel)
         await _wait_despite_cancellations(future)
@@ -63,7 +79,7 @@ async def to_its_end[T](future: asyncio.Future[T], on_cancel: Callable[[], objec
     is cancelled, call ``on_cancel`` once, and raise CancelledError only when the future is done. ``asyncio.shield``
     would not do: anyio, or a second Ctrl-C, cancels the caller again."""
     try:
-        await asyncio.wait([future])
+        await until_done(future)
     except asyncio.CancelledError:
         on_cancel()
         await _wait_despite_cancellations(future)
@@ -86,7 +102,7 @@ async def _wait_despite_cancellations(future: asyncio.Future[Any]) -> None:
     while not future.done():
         try:
             with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
-                await asyncio.wait([future])
+                await until_done(future)
         except asyncio.CancelledError:
             anyio = sys.modules.get("anyio")
     if not future.cancelled():
