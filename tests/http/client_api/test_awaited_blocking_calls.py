@@ -220,7 +220,7 @@ async def test_the_pause_of_a_failing_take_is_a_wait(node, blocks_for, monkeypat
 
 async def time_out(mailer):
     with pytest.raises(WaitTimeout):
-        await mailer.count().until(lambda count: count < 0, timeout=0.05)
+        await mailer.count().until(lambda count: count < 0, timeout=0.3)  # the wait begins after a first read
 
 
 async def test_calls_that_need_not_wait_block_even_after_a_long_wait(connection, blocks_for):

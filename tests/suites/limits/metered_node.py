@@ -6,8 +6,9 @@ import signal
 import subprocess
 import sys
 import time
+import urllib.error
 import urllib.request
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -54,8 +55,13 @@ class MeteredNode:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         until = time.monotonic() + 120
         while self._process.poll() is None and time.monotonic() < until:
-            with suppress(OSError), opener.open(self.url + "/readyz", timeout=60):
-                return self
+            try:
+                with opener.open(self.url + "/readyz", timeout=60):
+                    return self
+            except urllib.error.HTTPError as error:
+                error.close()
+            except OSError:
+                pass
             time.sleep(0.05)
         self.__exit__()
         raise AssertionError(self.log.read_text())
