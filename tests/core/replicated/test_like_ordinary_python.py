@@ -364,6 +364,8 @@ CLASS = "class A(Replicated, run_on='leader'):\n    "
         (f"{JSON}@dataclass\nclass Row:\n    data: Json\n{CLASS}rows: list[Row]", "declare Any"),
         (f"Json = int | list['Json']\n{CLASS}data: dict[str, Json]", "declare Any"),
         (f"{CLASS}rows: list['Row']", "define it above"),
+        (f"import msgspec\nclass Row(msgspec.Struct):\n    bytes: bytes\n{CLASS}rows: list[Row]", "hides that type"),
+        (f"@dataclass\nclass Row:\n    a: set[int]\n    def set(self): ...\n{CLASS}rows: list[Row]", "hides that type"),
         (f"@dataclass\nclass Row:\n    part: 'Later'\n{CLASS}rows: list[Row]", "define it above"),
     ],
 )

@@ -118,6 +118,8 @@ def check_defaultdicts(shape: Shape, where: str) -> None:
 
 def _hint_for(reason: str) -> str:
     """Return the hint for a type that msgspec has refused with ``reason``."""
+    if any(each in reason for each in ("<member ", "<function ", "<property ", "' object is not subscriptable")):
+        return _HIDDEN_TYPE
     if "union" not in reason:
         return _TYPES
     return _UNIONS if "custom type" in reason else _ALIKE_MEMBERS
@@ -133,6 +135,9 @@ def _remedy(kind: type) -> str:
 
 
 _TYPES = "use int, str, list, dict, deque …, a msgspec.Struct, a dataclass or a model of pydantic 2.11 or newer"
+_HIDDEN_TYPE = (
+    "a field or method with the name of a type hides that type; name its module, as in datetime.date or builtins.list"
+)
 _ALIKE_MEMBERS = (
     "the stored value must show which member of the union it is: make each a msgspec.Struct with tag=True, or each a"
     " pydantic model; or use a separate field for each"

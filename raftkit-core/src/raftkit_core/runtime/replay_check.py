@@ -169,8 +169,9 @@ class ReplayCheck:
             " hold then name something else, and finished jobs are queued again)"
         )
         return (
-            "start the earlier code and end it normally, which builds a snapshot (with several members, run raftkit"
-            " cluster prepare-edit first); then start this code. If the earlier code is diverged, first run raftkit"
+            "start the earlier code on its version of Python and end it normally, which builds a snapshot (with several"
+            " members, run raftkit cluster prepare-edit first, and stop all); then start this code."
+            " If the earlier code is diverged, first run raftkit"
             " snapshot create on a lone node, or restore a cluster from the snapshot of one node. Or, unless the"
             " members' states differ, let the new outcome stand, with the setting"
             f" accept_replay={acceptance}{shifted_ids * self._code.draws_ids}"
