@@ -1,7 +1,5 @@
 """A consistent view of a table of the memory machine, which is read while entries are applied."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from raftkit_core.util.ordered_keys import keys_from

@@ -1,8 +1,6 @@
 """The pending response to one request. Unlike an asyncio future, it calls its listener as soon as the result is set,
 instead of scheduling a callback on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from typing import Any

@@ -1,7 +1,5 @@
 """The threads of blocking nodes. The groups at one address share a listener, and so must share its event loop."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A ``WorkQueue`` may become a ``NamedQueues`` in a rolling deploy, and no data is
 their records do not tell their state, and the ready ones stay in the deques of ``WorkQueue`` until they are taken.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from heapq import merge

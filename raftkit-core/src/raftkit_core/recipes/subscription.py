@@ -1,7 +1,5 @@
 """The caller's side of ``Topics.subscribe``."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from typing import Any, Self

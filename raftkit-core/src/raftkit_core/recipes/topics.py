@@ -7,8 +7,6 @@ A topic without a message has no such id. Its cursor is a negated *mark*: an id 
 with a later message has been forgotten. Marks change rarely, so that the watches of such topics stay idle.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import islice
 

@@ -4,8 +4,6 @@ Metrics are computed only when read and never pass through the node's request qu
 node. A watcher may skip intermediate values, but always gets the latest one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 

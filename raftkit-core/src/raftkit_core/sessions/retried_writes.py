@@ -9,8 +9,6 @@ within 2 seconds after it. An idle session is closed, and the next write opens a
 ``raftkit session list``, and count towards the same limit as those of locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Results of writes and watched queries, as applications get them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

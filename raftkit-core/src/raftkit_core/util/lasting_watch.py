@@ -1,8 +1,6 @@
 """An async iterator that can still be used after an error or a cancelled wait. A plain async generator would end
 silently after either."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence

@@ -1,7 +1,5 @@
 """The threads and the context in which an application's methods run."""
 
-from __future__ import annotations
-
 import decimal
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A future for work in another thread, on which the event loop may also block for a moment."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

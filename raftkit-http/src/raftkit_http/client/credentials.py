@@ -4,8 +4,6 @@ The files are checked before each HTTP request and each new connection, but not 
 token until a node refuses it.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Callable, Sequence

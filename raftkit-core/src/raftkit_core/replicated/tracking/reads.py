@@ -7,8 +7,6 @@ A dict cannot note its own look-ups: that would slow every query, and C code byp
 second time, with stand-ins that are not dicts. No caller gets the result of that run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from threading import get_ident
 from typing import Any

@@ -5,8 +5,6 @@ conditions of network and disks. Actions are drawn at random or come from scenes
 short, hand-picked sequence of faults to a :class:`Stage`, which collects the actions.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from random import Random
