@@ -147,6 +147,9 @@ def load_pair(context: ssl.SSLContext, content: bytes) -> None:
         context.load_cert_chain(path, password=_no_password)
 
 
+_IN_MEMORY = "/dev/shm"
+
+
 @contextmanager
 def _file_with(content: bytes) -> Iterator[Path]:
     """``ssl`` loads a certificate and a key only from files. On Linux, the copy of a key never reaches a disk."""
@@ -154,8 +157,8 @@ def _file_with(content: bytes) -> Iterator[Path]:
         with open(os.memfd_create("pem"), "wb", buffering=0) as file:
             file.write(content)
             yield Path(f"/proc/self/fd/{file.fileno()}")
-    else:
-        with tempfile.TemporaryDirectory() as folder:
+    else:  # also on Linux, with a Python that was built for an old C library, as conda-forge's is
+        with tempfile.TemporaryDirectory(dir=_IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else None) as folder:
             (path := Path(folder, "copy.pem")).write_bytes(content)
             yield path
 
