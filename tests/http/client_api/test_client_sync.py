@@ -206,10 +206,11 @@ async def test_a_watch_that_no_node_begins_to_answer_ends_with_the_client_s_time
 
 
 FORKING = """
-import os, sys
+import os, sys, warnings
 from raftkit_core.errors import RaftError
 from raftkit_http import SyncClient
 
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python's, for any fork beside a thread
 client = SyncClient([sys.argv[1]], timeout=10)  # a global, as in a module that gunicorn --preload imports
 client.kv_put("from", b"parent")
 session = client.open_session()

@@ -134,7 +134,10 @@ def test_a_mistake_cannot_hide_behind_a_missing_hook_unless_that_is_waived(kind,
 @pytest.mark.process
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_a_leaked_socket_fails_one_case_that_can_be_waived(kit_of):
-    kit = kit_of(planted("network", MISTAKES["network"]["a connection closes gracefully"].edits))
+    """The server must not wait for its connections, as asyncio's does: that would be a second mistake."""
+    mistake = MISTAKES["network"]["a connection closes gracefully"]
+    closing = "async with await asyncio.start", "with __import__('contextlib').closing(await asyncio.start"
+    kit = kit_of(planted("network", (*mistake.edits, *closing, ") as server:", ")) as server:")))
     [failed] = [each for each in run_kit(kit, only=lambda case: "are_stuck" in case) if each.outcome != "passed"]
     assert (failed.outcome, failed.case[:7]) == ("failed", "test_t7")
     assert 'waived_hooks = ("stuck_sockets",)' in failed.text

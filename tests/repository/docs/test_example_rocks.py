@@ -204,11 +204,11 @@ async def test_a_backup_restores_the_cluster(rocks, tmp_path):
         cluster.kill(*cluster.nodes)
         for node_id in cluster.nodes:
             cluster.wipe(node_id)
-        offline(cluster, "n3", "snapshot", "restore", "state.snapshot", "--network", cluster.urls["n3"], "--yes")
+        offline(cluster, "n1", "snapshot", "restore", "state.snapshot", "--network", cluster.urls["n1"], "--yes")
         cluster.start(founders=())
         await cluster.started()
-        for node_id in ("n1", "n2"):
-            cluster.at("n3", "member", "add", node_id, cluster.urls[node_id], "--voter")
+        for node_id in ("n2", "n3"):
+            cluster.at("n1", "member", "add", node_id, cluster.urls[node_id], "--voter")
         await has_all(rocks, cluster, range(100))
 
 
