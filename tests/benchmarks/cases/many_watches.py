@@ -25,6 +25,8 @@ from .beside_etcd import PYTHON, RAFTKIT
 WRITES_PER_SECOND = 250
 ETCD_RETRY_SECONDS = 0.3
 """A write that a member of etcd has passed to the dead leader would wait for seconds."""
+ETCD_WRITES_MAX = 32
+"""Without a bound, the retries of a slow election keep the client too busy to finish any of them in time."""
 
 
 async def waiting(pace: Pace) -> list[Row]:
@@ -108,7 +110,12 @@ async def _etcd(pace: Pace) -> AsyncIterator[_Cluster]:
                 return await asyncio.wait_for(call(), ETCD_RETRY_SECONDS)
             await asyncio.sleep(0.05)
 
+    async def put(key: str) -> object:
+        async with writing:
+            return await retried(lambda: at_follower.put(key.encode(), VALUE))
+
     opening = asyncio.Lock()
+    writing = asyncio.Semaphore(ETCD_WRITES_MAX)
     async with etcd_cluster() as etcd, etcd.python_clients(1) as (at_leader,):
         leader = etcd._urls.index(await etcd.leader())
         async with aetcd.Client("127.0.0.1", int(etcd._urls[leader - 1].rpartition(":")[2])) as at_follower:
@@ -116,7 +123,7 @@ async def _etcd(pace: Pace) -> AsyncIterator[_Cluster]:
             yield _Cluster(
                 etcd.pids[leader],
                 watch,
-                lambda key: retried(lambda: at_follower.put(key.encode(), VALUE)),
+                put,
                 lambda prefix: retried(lambda: at_follower.delete_prefix(prefix.encode())),
             )
 
