@@ -176,7 +176,10 @@ class Callers:
         async def leader() -> str:
             return url
 
-        servers = SimpleNamespace(leader=leader, client=lambda url: Client([url], **credentials), pids=pids)
+        def client(url: str, **options: Any) -> Client:
+            return Client([url], **credentials, **options)
+
+        servers = SimpleNamespace(leader=leader, client=client, pids=pids)
         cost = (await RUNS[what](servers, seconds)).cpu_us
         return cost or (await RUNS[what](servers, 3.0)).cpu_us  # on a busy machine, a short slice may finish nothing
 
