@@ -9,6 +9,7 @@ from raftkit_core.replicated.leader.working_copy import WorkingCopy
 from raftkit_core.replicated.leader.working_timers import WorkingTimers
 from raftkit_core.replicated.schema import Method
 from raftkit_core.runtime.effect_entries import EffectEntries
+from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.classes.leader_runs.copy_keeper import CopyKeeper
 from raftkit_core.services.classes.leader_runs.runner import LeaderRuns
 from raftkit_core.services.classes.leader_runs.session_forecast import SessionForecast
@@ -30,6 +31,12 @@ ignores_the_base = EffectEntries, "_fits", lambda self, base: True
 runs_every_retry = SessionForecast, "admits", lambda self, call: True
 overlooks_a_close = SessionForecast, "_will_end", lambda self, session, flight: False
 ignores_its_divergence = CopyKeeper, "_has_diverged", lambda self: False
+
+
+@around(RaftCore, "set_isolated")
+def admits_writes_in_isolation(original, self, reason):
+    original(self, reason)
+    self.write_limit.isolation = None
 
 
 @around(WorkingCopy, "__init__")
