@@ -4,7 +4,7 @@ It has the documented differences that raftkit can meet. It has no APFS, BSD net
 """
 
 import builtins
-import ctypes  # noqa: F401
+import ctypes.util  # noqa: F401
 import errno
 import fcntl
 import io
@@ -23,6 +23,7 @@ from weakref import WeakSet
 sysconfig.get_config_vars()
 with suppress(ImportError):
     import psutil  # noqa: F401
+del sys.modules["tempfile"]  # ctypes.util has imported it, but it must see macOS
 
 sys.platform = "darwin"
 sys.modules["_scproxy"] = SimpleNamespace(_get_proxies=dict, _get_proxy_settings=lambda: {"exclude_simple": False})
