@@ -9,6 +9,7 @@ import logging
 import os
 import re
 import ssl
+import sys
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -158,7 +159,8 @@ def _file_with(content: bytes) -> Iterator[Path]:
             file.write(content)
             yield Path(f"/proc/self/fd/{file.fileno()}")
     else:  # also on Linux, with a Python that was built for an old C library, as conda-forge's is
-        with tempfile.TemporaryDirectory(dir=_IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else None) as folder:
+        has_memory_folder = sys.platform == "linux" and os.access(_IN_MEMORY, os.W_OK)
+        with tempfile.TemporaryDirectory(dir=_IN_MEMORY if has_memory_folder else None) as folder:
             (path := Path(folder, "copy.pem")).write_bytes(content)
             yield path
 
