@@ -79,6 +79,10 @@ def fork():
     gate.wait(0.05)  # the threads of the storage finish
     if child := ctypes.PyDLL(None).fork():
         gate.set()
+    else:
+        # Python's queues of waiting threads lie on the stacks of the parent's threads, which new threads overwrite.
+        # This empties them, and runs no hook of a fork.
+        ctypes.pythonapi._PyParkingLot_AfterFork()
     return child
 
 def sockets():
