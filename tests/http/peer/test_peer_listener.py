@@ -302,8 +302,7 @@ async def test_a_connection_with_an_unfinished_handshake_is_closed(
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         assert await asyncio.wait_for(reader.read(), AMPLE) == b""
         writer.close()
-        assert server.listener is not None
-        assert server.listener.connections == 0
+        await until(lambda: server.listener.connections == 0)
     finally:
         await server.close()
 
