@@ -72,7 +72,8 @@ class RaftEndpoint:
         return f"Bearer {node_id}:{hmac.digest(self._secret, node_id.encode(), 'sha256').hex()}"
 
     def transport(self, url: str) -> Callable[[AdapterContext], AsgiTransport]:
-        """Return the value for ``open_raft(network=…)``. ``url`` is ``asgi://HOST:PORT`` of this application."""
+        """Return the value for ``open_raft(network=…)``. ``url`` is ``asgi://HOST:PORT`` of this application.
+        Several groups must share one such value."""
         return lambda context: AsgiTransport(url, context, self)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:

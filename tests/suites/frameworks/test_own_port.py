@@ -150,12 +150,14 @@ async def test_groups_share_the_endpoint_or_are_refused(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "docs" / "examples")
     endpoint = import_module("asgi_transport").RaftEndpoint("a secret of the cluster")
 
-    def group(name, url="asgi://127.0.0.1:8001"):
-        return open_raft("n1", group=name, storage="memory:", network=endpoint.transport(url))
+    shared = endpoint.transport("asgi://127.0.0.1:8001")
+
+    def group(name, network=shared):
+        return open_raft("n1", group=name, storage="memory:", network=network)
 
     async with group("east"):
         accept = endpoint.accept
         async with group("west"):
             with pytest.raises(AddressInUse):
-                await group("north", "asgi://127.0.0.1:8001?tls=true")
+                await group("north", endpoint.transport("asgi://127.0.0.1:8001?tls=true"))
         assert endpoint.accept == accept
