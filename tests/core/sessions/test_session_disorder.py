@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from cluster_steps import ALL
+from waiting import eventually
 
 from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.errors import RaftError
@@ -144,5 +145,7 @@ async def test_every_write_of_a_session_has_one_effect_whatever_is_lost(seed: in
         assert {name for name, what in told.items() if what == "applied"} <= made.keys()
         assert not {name for name, what in told.items() if what == "not_applied"} & made.keys()
         assert sum(what == "applied" for what in told.values()) > 30
+        # A session may have expired meanwhile.
+        await eventually(lambda: len({cluster.raft(node_id).metrics().value.last_applied for node_id in ALL}) == 1)
         states = {Inside(cluster.raft(node_id)).system_state for node_id in ALL}
         assert len(states) == 1, "equal logs give equal bytes"
