@@ -387,3 +387,21 @@ async def test_a_listener_skips_addresses_of_its_host_name_that_the_machine_lack
     found[:] = [missing]
     with pytest.raises(ConfigError, match="cannot listen"):
         await HttpServer(Address("localhost", 0)).start()
+
+
+@pytest.mark.real_io
+async def test_other_work_runs_between_pipelined_requests() -> None:
+    def count_iteration() -> None:
+        iterations.append(asyncio.get_running_loop().call_soon(count_iteration))
+
+    iterations = []
+    head = b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n"
+    async with listening() as server:
+        reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+        writer.write((head + b"\r\n") * 199 + head + b"Connection: close\r\n\r\n")
+        count_iteration()
+        responses = await reader.read()
+        iterations[-1].cancel()
+        writer.close()
+    assert responses.count(b"HTTP/1.1 ") == 200
+    assert len(iterations) >= 199
