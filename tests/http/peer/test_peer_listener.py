@@ -405,3 +405,27 @@ async def test_other_work_runs_between_pipelined_requests() -> None:
         writer.close()
     assert responses.count(b"HTTP/1.1 ") == 200
     assert len(iterations) >= 199
+
+
+@pytest.mark.real_io
+@pytest.mark.parametrize("iterations", range(4))
+async def test_a_pipelined_request_that_a_stop_has_refused_does_not_run(iterations, caplog) -> None:
+    async def write(request):
+        handled.append(request)
+        await asyncio.sleep(0)
+        return web.Response()
+
+    handled = []
+    server = HttpServer(Address("127.0.0.1", 0))
+    server.add_routes([web.post("/write", write)])
+    await server.start()
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+    writer.write(b"POST /write HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n" * 20)
+    await until(lambda: handled)
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    await server.close()
+    responses = await reader.read()
+    writer.close()
+    assert b"not_applied" not in responses or len(handled) == responses.count(b"HTTP/1.1 200")
+    assert not caplog.records
