@@ -400,7 +400,7 @@ async def test_other_work_runs_between_pipelined_requests() -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write((head + b"\r\n") * 199 + head + b"Connection: close\r\n\r\n")
         count_iteration()
-        responses = await reader.read()
+        responses = await asyncio.wait_for(reader.read(), AMPLE)
         iterations[-1].cancel()
         writer.close()
     assert responses.count(b"HTTP/1.1 ") == 200
@@ -425,7 +425,7 @@ async def test_a_pipelined_request_that_a_stop_has_refused_does_not_run(iteratio
     for _ in range(iterations):
         await asyncio.sleep(0)
     await server.close()
-    responses = await reader.read()
+    responses = await asyncio.wait_for(reader.read(), AMPLE)
     writer.close()
     assert b"not_applied" not in responses or len(handled) == responses.count(b"HTTP/1.1 200")
     assert not caplog.records
