@@ -13,11 +13,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from raftkit_core.util.loop_thread import LoopThread, start_in_thread
 
-async def work():  # the loop has no timer that would wake it
+async def work():
+    # The sleep lets the loop begin to wait before the result comes. It has no timer that would wake it.
     return await start_in_thread(lambda: time.sleep(0.01) or "done")
 
 thread = LoopThread("node", lambda: thread.stop())
 print(thread.run(work(), 20))
+# The sleep leaves this job unfinished at the exit, so it prints only if Python waits for it.
 ThreadPoolExecutor().submit(lambda: time.sleep(0.1) or print("the program's own work"))
 """
 
