@@ -112,6 +112,7 @@ def bind(sock, address):
 for module, names in ONLY_ON_LINUX.items():
     for name in vars(module).keys() & names.split():
         delattr(module, name)
+os.process_cpu_count = os.cpu_count  # as os defines it where sched_getaffinity is missing
 vars(fcntl).update(F_GETPATH=50, F_FULLFSYNC=51, fcntl=control_file)
 for name in ("listdir", "lstat", "open", "readlink", "scandir", "stat"):
     setattr(os, name, HidingPaths(getattr(os, name)))
