@@ -105,6 +105,23 @@ def test_after_any_failed_write_the_guard_runs_no_further_one(error, first):
         pytest.fail("the write ran")
 
 
+def test_a_database_that_is_cut_within_a_large_value_is_damage(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "live.db", isolation_level=None)) as live:
+        live.executescript("""
+            PRAGMA journal_mode = wal;
+            CREATE TABLE t (a);
+            INSERT INTO t VALUES (randomblob(90000));
+            PRAGMA wal_checkpoint(truncate);
+            INSERT INTO t VALUES (randomblob(9000));
+        """)
+        (tmp_path / "cut.db").write_bytes((tmp_path / "live.db").read_bytes()[:50_000])
+        (tmp_path / "cut.db-wal").write_bytes((tmp_path / "live.db-wal").read_bytes())
+    with closing(sqlite3.connect(tmp_path / "cut.db")) as cut:
+        with pytest.raises(StorageCorrupt) as raised, GUARD.translating("read"):
+            cut.execute("SELECT a FROM t").fetchall()
+        assert raised.value.is_damage
+
+
 async def test_rows_of_any_size_come_back_and_the_source_is_released_once():
     rows, released = [(1, b""), (2, b"x" * 3_000_000), *((n, b"y") for n in range(3, 1000))], []
     snapshot = RowSnapshot(rows, GUARD, lambda: released.append(True))

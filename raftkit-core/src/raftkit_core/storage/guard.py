@@ -87,7 +87,7 @@ def translate_error(error: Exception, location: Path | str, *, subject: str, ver
     if cause in (errno.ENOSPC, errno.EDQUOT, "SQLITE_FULL"):
         hint = f"free space on the disk of {location}, or inodes if df -i shows none, then restart the node"
         return StorageFull(text, subject=subject, verb=verb, hint=hint)
-    if cause in ("SQLITE_CORRUPT", "SQLITE_NOTADB"):
+    if cause in ("SQLITE_CORRUPT", "SQLITE_NOTADB") or name == "SQLITE_IOERR_SHORT_READ":  # the latter: a cut file
         return damage_error(location, subject=subject, verb=verb, what=reason)
     if cause in ("SQLITE_BUSY", "SQLITE_LOCKED"):
         return StorageLocked(
