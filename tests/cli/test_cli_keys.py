@@ -325,7 +325,7 @@ def test_a_list_of_several_revisions_names_the_first(run, monkeypatch: pytest.Mo
     assert listed["revision"] == revisions[0] < revisions[1]
 
 
-@settings(max_examples=15, derandomize=True)
+@settings(max_examples=15)
 @given(st.dictionaries(st.text(min_size=1), st.binary(), max_size=5), st.sampled_from([None, 2]), st.integers(20, 60))
 def test_both_formats_are_read_whatever_the_chunks_are(keys: dict[str, bytes], indent: int | None, chunk: int) -> None:
     kvs = [
