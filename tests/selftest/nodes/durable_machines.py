@@ -26,6 +26,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.keys import KV_LEVELS_5
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.tasks import shielded
 
 
 class DurableState:
@@ -137,7 +138,7 @@ class OnDisk(RaftStateMachine):
         try:
             pending = self._disk.begin(list(parts), self._life)
             if pending is not None:
-                await asyncio.shield(pending)
+                await shielded(pending)
         except StorageError as error:
             self._failure = error
             raise
