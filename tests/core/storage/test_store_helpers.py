@@ -106,6 +106,7 @@ def test_after_any_failed_write_the_guard_runs_no_further_one(error, first):
 
 
 def test_a_database_that_is_cut_within_a_large_value_is_damage(tmp_path):
+    """The last insert stays in the -wal file, so SQLite takes the size from there and reads past the cut."""
     with closing(sqlite3.connect(tmp_path / "live.db", isolation_level=None)) as live:
         live.executescript("""
             PRAGMA journal_mode = wal;
