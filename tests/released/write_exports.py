@@ -2,9 +2,7 @@
 that the release's client reads, with and without the class. ``write_stores_on_segments.py`` records the cursors at
 which a reader continues after an upgrade.
 
-Run it from ``tests/released`` with the Python of the release, which needs pytest::
-
-    python write_exports.py
+``record_release.py`` runs it with the Python of the release.
 """
 
 import asyncio

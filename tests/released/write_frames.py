@@ -1,9 +1,7 @@
 """Writes ``tests/released/golden/VERSION/direct-frames.json``: the frames between a client and a node of the release on
 a direct connection. The node starts on a recorded store, so its keys and sessions are the same in every run.
 
-Run it from ``tests/released`` with the Python of the release, which needs pytest::
-
-    PYTHONPATH=../support python write_frames.py
+``record_release.py`` runs it with the Python of the release.
 """
 
 import asyncio

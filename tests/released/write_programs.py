@@ -2,43 +2,30 @@
 
 ``programs`` holds the Python programs of the pages, and the examples; ``raftkit-…`` are packages as ``raftkit
 plugins new`` wrote them; ``tutorial`` is one of them as the tutorial changes it.
-
-Run it from ``tests/released``: ``uv run python write_programs.py VERSION``.
 """
 
 from __future__ import annotations
 
-import io
 import re
 import shutil
-import subprocess
-import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
-HERE = Path(__file__).parent
-sys.path.insert(0, str(HERE.parent / "support"))
-import clean_commands  # noqa: E402
-from archives import extract, pack  # noqa: E402
-from old_version import RELEASES, ROOT, install  # noqa: E402 (it needs the folder above on the path)
+import clean_commands
+from archives import pack
+from old_version import unpack
 
 NEEDS_SERVERS = "web-frameworks.md"
 """The only page whose programs cannot run by themselves."""
 PACKAGES = {"shelf": "storage", "wire": "network", "ledger": "state-machine"}
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\s*" + BLOCK.pattern, BLOCK.flags)
-FILE = re.compile(r"^```py\n# (\S+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-DIFF = re.compile(r"^```diff\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 HUNK = re.compile(r"((?:^-.*\n)+)((?:^\+.*\n)*)", re.MULTILINE)
 
 
 def export_docs(commit: str, folder: Path) -> Path:
     """Write the commit's ``docs`` into ``folder``, and return their path."""
-    exported = subprocess.run(["git", "archive", commit, "docs"], cwd=ROOT, capture_output=True, check=True)
-    with tarfile.open(fileobj=io.BytesIO(exported.stdout)) as files:
-        extract(files, folder)
-    return folder / "docs"
+    return unpack(folder, commit, ["docs"]) / "docs"
 
 
 def write_programs(docs: Path, programs: Path) -> None:
@@ -55,27 +42,19 @@ def write_programs(docs: Path, programs: Path) -> None:
             (programs / (f"test_{name}" if "def test_" in text else name)).write_text(text)
 
 
-def write_all(commit: str, docs: Path, folder: Path) -> None:
+def write_all(python: Path, docs: Path, folder: Path) -> None:
     write_programs(docs, folder / "programs")
-    with tempfile.TemporaryDirectory() as scratch:
-        python = install(Path(scratch), commit)
-        for name, kind in PACKAGES.items():
-            words = ("plugins", "new", kind, name, "--dir", folder)
-            clean_commands.run(python, "-m", "raftkit_cli", *words, cwd=folder, seconds=60)
+    for name, kind in PACKAGES.items():
+        words = ("plugins", "new", kind, name, "--dir", folder)
+        clean_commands.run(python, "-m", "raftkit_cli", *words, cwd=folder, seconds=60)
     follow_tutorial(docs, Path(shutil.copytree(folder / "raftkit-shelf", folder / "tutorial")))
 
 
 def follow_tutorial(docs: Path, package: Path) -> None:
     """Give the storage an option, a check for ``raftkit doctor``, and tests of their own."""
-    page = next(docs.rglob("*-storage.md")).read_text()
     example = docs / "examples" / "shelf"
-    if example.exists():
-        shutil.copytree(example, package, dirs_exist_ok=True)
-        diff = (example / "log_storage.diff").read_text()
-    else:  # up to 0.1.17, the page has the files
-        for path, text in FILE.findall(page):
-            (package / path).write_text(text)
-        diff = DIFF.findall(page)[-1]
+    shutil.copytree(example, package, dirs_exist_ok=True)
+    diff = (example / "log_storage.diff").read_text()
     storage = package / "src" / "raftkit_shelf" / "log_storage.py"
     text = storage.read_text()
     for hunk in HUNK.findall(diff):
@@ -85,12 +64,8 @@ def follow_tutorial(docs: Path, package: Path) -> None:
     storage.write_text(text)
 
 
-def record(version: str) -> None:
-    commit = RELEASES[version]
-    with tempfile.TemporaryDirectory() as source, tempfile.TemporaryDirectory() as written:
-        write_all(commit, export_docs(commit, Path(source)), Path(written))
-        pack(Path(written), HERE / version / "programs.tar.gz")
-
-
-if __name__ == "__main__":
-    record(sys.argv[1])
+def record(python: Path, docs: Path, archive: Path) -> None:
+    """``python`` has the release whose manual is in ``docs``."""
+    with tempfile.TemporaryDirectory() as written:
+        write_all(python, docs, Path(written))
+        pack(Path(written), archive)

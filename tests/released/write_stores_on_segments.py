@@ -5,9 +5,7 @@ Half of the data is in a snapshot, and all of it is in the log. ``NAME.json`` re
 at once and an hour and a half later. Since 0.1.16, it also has the class's last export and the end of its feed.
 Since 0.1.20, the keys include counters.
 
-Run it from ``tests/released`` with the Python of the release::
-
-    python write_stores_on_segments.py
+``record_release.py`` runs it with the Python of the release.
 """
 
 import asyncio

@@ -8,6 +8,7 @@ import os
 import statistics
 import sys
 import tempfile
+import tomllib
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -29,8 +30,7 @@ from .operating import Unwaiting, shell_command
 if sys.platform != "win32":
     import resource
 
-COMMIT = "06bca757"
-VERSION = "0.1.23"
+*_, (VERSION, COMMIT) = tomllib.loads((Path(__file__).parents[2] / "released/releases.toml").read_text()).items()
 PACKAGES = tuple(f"raftkit-{name}/src" for name in ("core", "sqlite", "http", "cli"))
 UNIT = f"times the CPU time of {VERSION}"
 PAIRS_MIN, PAIRS_MAX, STANDARD_ERROR = 4, 14, 0.02
