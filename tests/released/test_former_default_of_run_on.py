@@ -11,18 +11,18 @@ import pytest
 from click.testing import CliRunner
 from cloakroom import COATS, Cloakroom
 from cloakroom_upgraded import Kept, Switched
-from mixed_cluster import SEGMENTS, TODAY, Release, lead, risen, start, started, storage_of
-from old_version import NEWEST, releases_since
+from mixed_cluster import storage_of
+from old_version import releases_since
 from waiting import eventually
 
 from raftkit_cli.main import cli
 from raftkit_core import open_raft
 from raftkit_core.errors import LevelMismatch
-from raftkit_http import Client
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 HERE = Path(__file__).parent
+RELEASES = [each for each in releases_since("0.1.13") if each not in releases_since("0.1.24")]
 VERIFIED = "identity", "log", "entries", "log_sha256", "snapshot"
 UNNAMED, KEPT, SWITCHED = (f"import:{each.__module__}:{each.__name__}" for each in (Cloakroom, Kept, Switched))
 
@@ -72,20 +72,20 @@ def stored(version, folder):
 
 
 @pytest.mark.parametrize("end", ["stopped", "killed", "compacted"])
-@pytest.mark.parametrize("version", releases_since("0.1.13"))
+@pytest.mark.parametrize("version", RELEASES)
 async def test_a_store_is_refused_untouched_and_opens_with_either_line(version, end, old_python, tmp_path):
     folder = write_store(old_python, version, tmp_path / "kept", end)
     before = await asyncio.to_thread(stored, version, shutil.copytree(folder, tmp_path / "before"))
     await check_refused(version, folder)
     assert await asyncio.to_thread(stored, version, folder) == before
-    if version == NEWEST:
+    if version == RELEASES[-1]:
         write_store(old_python, version, folder, "unchanged")
     shutil.copytree(folder, tmp_path / "switched")
     await check_serves(Kept, version, folder, COATS, is_on_leader=False)
     await check_serves(Switched, version, tmp_path / "switched", COATS, is_on_leader=True)
 
 
-@pytest.mark.parametrize("version", releases_since("0.1.13"))
+@pytest.mark.parametrize("version", RELEASES)
 def test_backups_open(version, old_python, tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTKIT_CONFIG_DIR", str(tmp_path / "config"))
     folder = write_store(old_python, version, tmp_path / "old", "killed")
@@ -106,42 +106,3 @@ def test_backups_open(version, old_python, tmp_path, monkeypatch):
     raftkit("recover", f"n1={tmp_path / 'whole'}", "--storage", storage_of(version), "--state-machine", KEPT)
     asyncio.run(check_refused(version, tmp_path / "whole"))
     asyncio.run(check_serves(Kept, version, tmp_path / "whole", COATS, is_on_leader=False))
-
-
-@pytest.mark.parametrize("machine", [KEPT, SWITCHED], ids=["kept", "switched"])
-@pytest.mark.parametrize("version", [NEWEST])
-async def test_either_line_works_in_a_rolling_upgrade(version, machine, old_python, tmp_path):
-    """The client has today's raftkit from the start, and still names nothing."""
-    old, coats = Release(old_python, UNNAMED), []
-
-    async def write_under(leader):
-        await lead(cluster, leader)
-        coats.append(coat := f"coat {len(coats)}")
-        assert await room.leave(coat) == len(coats)
-        assert await room.listed() == coats
-        assert not (await cluster.agreed()).diverged
-
-    with started(tmp_path, old, old, old, storage=SEGMENTS) as cluster:
-        await eventually(cluster.leader)
-        async with Client(cluster.addresses, timeout=60, retry_writes=True) as client:
-            room = Cloakroom(client, timeout=60)
-            await write_under("n3")
-            cluster.kill("n1")
-            start(cluster, "n1", Release(TODAY, UNNAMED))
-            assert await asyncio.to_thread(cluster.nodes["n1"].process.wait, 60)
-            assert 'write run_on="all" in the class statement of Cloakroom' in cluster.nodes["n1"].tail()
-            cluster.kill("n1")
-            start(cluster, "n1", Release(TODAY, machine))
-            await write_under("n1")
-            await write_under("n3")
-            await cluster.nodes["n1"].stop()
-            start(cluster, "n1", old)  # a rollback
-            await write_under("n1")
-            for node_id in cluster.nodes:
-                cluster.kill(node_id)
-                start(cluster, node_id, Release(TODAY, machine))
-                await cluster.agreed()
-                await write_under(node_id)
-            if machine == SWITCHED:
-                await risen(cluster, "cloakroom/1")
-                await write_under("n1")

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from mixed_cluster import SEGMENTS, TODAY, Release, lead, start, started
+from mixed_cluster import SEGMENTS, TODAY, Release, lead, started
 from old_version import NEWEST
 
 from raftkit_http import Client
@@ -27,9 +27,3 @@ async def test_each_write_of_a_burst_is_applied_once_and_in_order(old_python, tm
         for leader in "n1", "n2":
             await lead(cluster, leader)
             await bursts_through_each_node()
-
-        await cluster.stop("n2")  # n3 has sent it batches
-        start(cluster, "n2", old)
-        await cluster.serving()
-        await lead(cluster, "n2")
-        await bursts_through_each_node()

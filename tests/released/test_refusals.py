@@ -3,17 +3,19 @@
 import asyncio
 
 import pytest
-from mixed_cluster import SEGMENTS, TODAY, Release, lead, ready, start, started
+from mixed_cluster import SEGMENTS, TODAY, Release, ready, start, started
+from old_version import RELEASES
 from waiting import eventually
 
-from raftkit_core.errors import LevelTooLow, Unreachable
+from raftkit_core.errors import Unreachable
 from raftkit_http import Client, SyncClient
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 
-async def test_an_old_peer_is_logged_once_and_stops_no_node(python_0_1_20, tmp_path):
-    with started(tmp_path, *[Release(python_0_1_20)] * 3, storage=SEGMENTS) as cluster:
+@pytest.mark.parametrize("version", ["0.1.20", list(RELEASES)[-2]])
+async def test_an_old_peer_is_logged_once_and_stops_no_node(old_python, tmp_path):
+    with started(tmp_path, *[Release(old_python)] * 3, storage=SEGMENTS) as cluster:
         await ready(cluster)
         for node_id in ("n1", "n2"):
             await cluster.nodes[node_id].stop()
@@ -29,7 +31,7 @@ async def test_an_old_peer_is_logged_once_and_stops_no_node(python_0_1_20, tmp_p
             await eventually(lambda: any(warnings()))
             await asyncio.sleep(3)
             assert max(map(len, warnings())) == 1
-            assert "n3 runs raftkit 0.1.20 or older" in max(warnings())[0]
+            assert "the raftkit of n3 is too old" in max(warnings())[0]
             assert "stop all nodes, upgrade them" in max(warnings())[0]
 
             await cluster.nodes["n3"].stop()
@@ -54,15 +56,3 @@ async def test_a_client_writes_nothing_to_an_old_node(python_0_1_21, tmp_path):
         await ready(cluster)
         async with Client(cluster.addresses, timeout=60) as client:
             assert await client.kv_get("k") is None
-
-
-async def test_a_member_of_0_1_22_refuses_a_restore(python_0_1_22, tmp_path):
-    with started(tmp_path, Release(TODAY), Release(TODAY), Release(python_0_1_22), storage=SEGMENTS) as cluster:
-        await cluster.serving()
-        cluster.at("n1", "snapshot", "save", "old.snapshot")
-        await lead(cluster, "n1")
-        async with Client([cluster.urls["n1"]], discover=False, timeout=30) as client:
-            await client.kv_put("later", b"1")
-            with pytest.raises(LevelTooLow, match="n3 runs an older raftkit"):
-                await client.admin.restore(cluster.folder / "old.snapshot")
-            assert await client.kv_get("later") is not None

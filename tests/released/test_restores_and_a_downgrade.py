@@ -68,20 +68,3 @@ async def test_an_older_release_refuses_a_cursor_from_before_the_restore(old_pyt
             with pytest.raises(Compacted):
                 await methods_after(client, before)
             assert await methods_after(client, after) == ["add"]
-
-
-@pytest.mark.parametrize("version", [NEWEST])
-async def test_a_leader_that_cannot_pause_restores_only_without_the_save(old_python, tmp_path):
-    releases = Release(old_python, "sqlite-kv"), *[Release(TODAY, "sqlite-kv")] * 2
-    with started(tmp_path, *releases, storage=SEGMENTS) as cluster:
-        await cluster.agreed()
-        async with Client(cluster.addresses, timeout=30) as client:
-            await client.kv_put("k", b"old")
-            words = "cluster", "restore", str(save(cluster)), "--yes"
-            await client.kv_put("k", b"new")
-            await client.admin.transfer_leader("n1")
-            for asked in "n1", "n2":
-                assert "--no-save" in cluster.at(asked, *words, code=8)["hint"]
-            assert (await client.kv_get("k")).value == b"new"
-            cluster.at("n2", *words, "--no-save")
-            assert (await client.kv_get("k")).value == b"old"

@@ -102,15 +102,13 @@ async def test_a_network_that_is_closed_during_serve_leaves_no_listener(scheme, 
     await check_released(tmp_path, before)
 
 
-def test_data_lost_by_an_open_without_a_sync_fails_unless_that_is_excused(kit_of):
+def test_no_option_excuses_data_that_is_lost_by_an_open_without_a_sync(kit_of):
     mistake = MISTAKES["storage"]["open does not sync what it finds"]
     kit = kit_of(planted("storage", mistake.edits))
     del kit.strict
-    assert run_kit(kit, only=lambda case: mistake.case in case)[0].outcome == "failed"
     kit.syncs_at_open = False
-    [result] = run_kit(kit, only=lambda case: mistake.case in case)
-    assert result.is_not_shown
-    assert "data is lost" in result.text
+    kit.written_for = "0.1.19"
+    assert run_kit(kit, only=lambda case: mistake.case in case)[0].outcome == "failed"
 
 
 @pytest.mark.parametrize(
@@ -149,13 +147,27 @@ def test_a_leaked_socket_fails_one_case_that_can_be_waived(kit_of):
     "name", ["the file is not watched", "a closed loop keeps the lock", "a missing store has no reason"]
 )
 @pytest.mark.thorough(only="closed loop")
-def test_a_later_clause_fails_unless_written_for_excuses_it(kit_of, name):
+def test_written_for_excuses_no_clause_of_the_newest_release(kit_of, name):
     mistake = MISTAKES["storage"][name]
     kit = kit_of(planted("storage", mistake.edits))
-    assert run_kit(kit, only=lambda case: mistake.case in case)[0].outcome == "failed"
     kit.written_for = "0.1.19"
-    [result] = run_kit(kit, only=lambda case: mistake.case in case)
-    assert (kit.strict, result.is_not_shown) == (True, True)
+    assert run_kit(kit, only=lambda case: mistake.case in case)[0].outcome == "failed"
+
+
+def test_a_later_clause_fails_unless_written_for_excuses_it(kit_of):
+    class Later(kit_of(render("storage", NAMES))):
+        async def test_l1_of_a_later_release(self):
+            self._require_since("0.2.0", "it does more", "it does not")
+
+    def run():
+        return run_kit(Later, only=lambda case: "of_a_later_release" in case)[0]
+
+    assert run().outcome == "failed"
+    Later.written_for = "0.2.0"
+    assert run().outcome == "failed"
+    Later.written_for = "0.1.24"
+    result = run()
+    assert (Later.strict, result.is_not_shown) == (True, True)
     assert "remove written_for" in result.text
 
 

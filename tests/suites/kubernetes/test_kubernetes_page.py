@@ -22,7 +22,6 @@ from suites.kubernetes.kubelets import PODS, ContainerKubelet
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(900)]
 
 PAGE = (DOCS / "operate/containers.md").read_text()
-LAST_WITH_CERTIFICATES = "06bca757"
 PROGRAM = """
 import asyncio
 from pathlib import Path
@@ -133,32 +132,6 @@ def test_the_procedures_of_the_page_work(operator: Operator) -> None:
     assert operator.type("echo $best").strip() == "raftkit-1"
     assert operator.keys() == ["newest", "program"]
     operator.type("rk health")
-
-
-def test_pods_with_certificates_move_to_a_secret_one_by_one(operator: Operator) -> None:
-    """The upgrade step of the changelog, from the manifest and the page of 0.1.23."""
-
-    def released(name: str) -> str:
-        return subprocess.check_output(["git", "show", f"{LAST_WITH_CERTIFICATES}:docs/{name}"], cwd=DOCS, text=True)
-
-    manifest = operator.folder / "kubernetes.yaml"
-    newest = manifest.read_text()
-    manifest.write_text(released("kubernetes.yaml"))
-    operator.follow("Three nodes on Kubernetes", released("operate/containers.md"))
-    operator.type(
-        "openssl rand -hex 32 > secrets/cluster.secret\n"
-        "raftkit secret ca --secret-file secrets/cluster.secret >> secrets/ca.pem; cp secrets/ca.pem .\n"
-        "kubectl create secret generic raftkit --from-file=secrets --dry-run=client -o yaml | kubectl replace -f -"
-    )
-    between = re.sub(r"( +- )--tokens=.*\n", r"\g<0>\1--ca=/secrets/ca.pem\n", newest)
-    between = between.replace("items: [", "items: [{key: ca.pem, path: ca.pem}, ")
-    # The first round stands in for the kubelet, which refreshes the files of a running pod.
-    for text in manifest.read_text(), between, newest:
-        manifest.write_text(text)
-        operator.type("kubectl apply -f kubernetes.yaml; kubectl rollout restart sts/raftkit; sh kubernetes-update.sh")
-        until(lambda: operator.kubelet.ready() == set(PODS), "ready pods")
-        assert operator.run_program() == PODS
-    assert sorted(operator.kubelet.stopped) == sorted([(name, 2) for name in PODS] * 3)
 
 
 def test_after_the_types_the_methods_can_be_rolled_back(operator: Operator, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from raftkit_cli.remote.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import ClusterStatus, split_sentence
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.errors import AccessDenied, BadRequest, Diverged, NotFound, RaftError, StorageError, Unreachable
+from raftkit_core.errors import AccessDenied, Diverged, NotFound, RaftError, StorageError, Unreachable
 from raftkit_core.offline.seed import SavedSnapshot, SnapshotCheck
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import index_of
@@ -187,7 +187,7 @@ class Backup:
         try:
             with suppress(NotFound):
                 await source.verify_snapshot()
-        except (Diverged, BadRequest) as error:  # 0.1.23 refuses the request for an outvoted state
+        except Diverged as error:
             if source.is_outvoted or not self._insists_on(node):
                 hint = f'to inspect this state, run {node} with on_divergence = "alarm", then: {_inspection(node)}'
                 raise CliError("DIVERGED", f"{node} withholds its state: {error.message}", hint=hint) from None

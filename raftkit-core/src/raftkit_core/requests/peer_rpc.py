@@ -13,6 +13,7 @@ from raftkit_core.errors import (
     LevelMismatch,
     NeedsRejoin,
     PeerBusy,
+    RaftError,
     StorageCorrupt,
     StorageError,
     StorageFull,
@@ -121,8 +122,6 @@ class PeerService:
         """The members whose code does not fit the cluster, and which have been logged for that."""
         self._greeted_by: str | None = None
         """The store id of the last node of this cluster that has connected."""
-        self._leader: PeerIdentity | None = None
-        """The sender of the last heartbeat."""
 
     def attach(self, core: RaftCore) -> None:
         """Attach the running node, which handles the peers' requests from now on."""
@@ -245,15 +244,21 @@ class PeerService:
         try:
             self.levels.hear(peer, theirs)
         except LevelMismatch as error:
-            core = self._core
-            if core is not None and peer in core.engine.effective.nodes:
-                if self.levels.is_at_fault(peer):
-                    core.fail(error)
-                elif peer not in self._refused:
-                    self._refused.add(peer)
-                    log.warning("%s is refused: %s; %s", peer, error.message, error.hint)
+            if self._is_member(peer) and self.levels.is_at_fault(peer):
+                self.core.fail(error)
+            else:
+                self._log_refusal(peer, error)
             raise
         self._refused.discard(peer)
+
+    def _is_member(self, peer: NodeId) -> bool:
+        return self._core is not None and peer in self._core.engine.effective.nodes
+
+    def _log_refusal(self, peer: NodeId, error: RaftError) -> None:
+        """Log once that a member's code does not fit."""
+        if self._is_member(peer) and peer not in self._refused:
+            self._refused.add(peer)
+            log.warning("%s is refused: %s; %s", peer, error.message, error.hint)
 
     async def _named_by(self, request: HelloRequest, cluster_id: str, core: RaftCore) -> None:
         """Handle a handshake from a cluster that lists this node, which has no cluster yet, as a member. Join the
@@ -328,10 +333,15 @@ class PeerService:
                 hint="the mode is fixed when a cluster is initialized: use the same value on every node",
             )
         if protocol_min > PROTOCOL_MAX or protocol_max < PROTOCOL_MIN:
-            raise IdentityError(
-                f"{peer} speaks protocol {protocol_min} to {protocol_max}, this node {PROTOCOL_MIN} to {PROTOCOL_MAX}",
-                hint="upgrade the older node",
+            older, newer = (peer, me.node_id) if protocol_max < PROTOCOL_MIN else (me.node_id, peer)
+            error = IdentityError(
+                f"the raftkit of {older} is too old to share a cluster with {newer}: {peer} speaks protocol"
+                f" {protocol_min} to {protocol_max}, and {me.node_id} {PROTOCOL_MIN} to {PROTOCOL_MAX}",
+                hint=f"stop all nodes, upgrade them, and start them; or give {newer} its earlier release back, and"
+                " upgrade node by node without skipping a release",
             )
+            self._log_refusal(peer, error)
+            raise error
 
     def _check_sender(
         self, claimed: LeaderId, peer: PeerIdentity, commit: LogId | None = None, last_log_id: LogId | None = None
@@ -395,12 +405,7 @@ class PeerService:
     def heartbeat(self, request: HeartbeatRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]:
         core = self._check_sender(request.vote.leader_id, peer, request.leader_commit)
         self.processes.heard_leader(request.vote, peer)
-        self._leader = peer
         return core.ask_now(PEER_DEADLINE, core.engine.handle_heartbeat, request)
-
-    def takes_batches(self, leader: NodeId) -> bool:
-        """Whether ``leader`` is known to have ``WriteBatch``. Delete this when ``PROTOCOL_MIN`` is 2."""
-        return self._leader is not None and self._leader.node_id == leader and self._leader.protocol >= 2
 
     def vote(self, request: VoteRequest, peer: PeerIdentity) -> Awaitable[VoteResponse]:
         return self._vote(request, peer, is_pre_vote=False)

@@ -3,9 +3,8 @@
 const RECOUNT_MS = 10000;
 
 function showData(cluster) {
-  // Behind a load balancer, a node of 0.1.23 may answer. It does not say what the caller may read.
-  if (cluster.may_read_state === false) return erase("data");
-  if (cluster.may_read_state) $("data").hidden = false;
+  if (!cluster.may_read_state) return erase("data");
+  $("data").hidden = false;
   const last = known.counted;
   if (last && Date.now() - last.at >= RECOUNT_MS && last.committed !== highestCommitted(cluster) && !document.hidden) showAttributes();
 }

@@ -79,12 +79,8 @@ class ConformanceKit:
     """Set it to True if the adapter writes only to files below ``folder``, through Python's ``os`` or
     ``sqlite3.connect``. Then the kit simulates power losses, and crashes in the middle of a write.
     """
-    syncs_at_open: bool = True
-    """Set it to False while ``open`` does not yet sync what it finds. Data that is lost by a kill, a start and then a
-    power loss then does not fail its case, but is reported as not shown.
-    """
     written_for: str | None = None
-    """A release of raftkit, such as ``"0.1.19"``. A violation of what a later release has added to the contract then
+    """A release of raftkit, such as ``"0.1.24"``. A violation of what a later release has added to the contract then
     does not fail its case, even with ``strict``, but is reported as not shown. By default, the whole contract counts.
     """
     strict: bool = False
@@ -188,11 +184,6 @@ class ConformanceKit:
             except StorageError:
                 if (self.folder / "new").exists():
                     raise
-        if loss is not None and not self.syncs_at_open:
-            not_shown(
-                f"that open syncs what it finds, because data is lost: {loss}",
-                "syncs_at_open = True  # once open syncs the store's files, and calls make_durable_folder",
-            )
         assert loss is None, loss
 
     def _require_since(self, release: str, what: str, fault: str | None) -> None:

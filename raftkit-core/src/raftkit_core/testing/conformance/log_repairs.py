@@ -98,7 +98,7 @@ class LogRepairCases(LogStorageCase):
             await write(storage, (await Log.of(storage)).next_batch())
 
         loss = await loss_behind_a_copy(partial(opened, self.opener()), write_next, Log.of)
-        self._require_since("0.1.20", "a node notices a copy in the place of an open file", loss)
+        assert loss is None, loss
 
     async def test_l14_intact_files_pass_the_check_while_the_log_is_written_and_purged(self) -> None:
         opener = self.opener()

@@ -511,14 +511,14 @@ class LogStorageConformance(
             fault = None if reason_of(error) == "no_store" else 'the StorageError of open lacks reason="no_store"'
         finally:
             await storage.close()
-        self._require_since("0.1.20", "a dry run recognises an empty target", fault)
+        assert fault is None, fault
 
     @pytest.mark.process
     async def test_l11_another_loop_closes_a_store_whose_loop_was_closed_during_a_write(self) -> None:
         async with opened(self.opener()):
             job = Job("log_storage", "abandon", batches=[LogBatch(entries=entries(1, 0, 3))])
         fault = fault_after_a_closed_loop(self._last_url(), self.folder, job)
-        self._require_since("0.1.20", "the store is released after its event loop was closed", fault)
+        assert fault is None, fault
 
     @pytest.mark.process  # no process, but not worth every run
     async def test_l12_a_tool_creates_no_folder(self) -> None:

@@ -367,11 +367,11 @@ class MachineDurabilityCases(StateMachineCase):
             lambda machine: apply(machine, next(batches)),
             lambda machine: machine.applied_state(),
         )
-        self._require_since("0.1.20", "a node notices a copy in the place of an open file", loss)
+        assert loss is None, loss
 
     @pytest.mark.process
     async def test_m11_another_loop_closes_a_machine_whose_loop_was_closed_during_a_batch(self) -> None:
         async with self.opened(self._durable_opener()) as machine:
             step = Step(1, list(map(machine.codec.encode_command, self.commands(2))))
         fault = fault_after_a_closed_loop(self._last_url(), self.folder, Job("state_machine", "abandon", steps=[step]))
-        self._require_since("0.1.20", "the state is released after its event loop was closed", fault)
+        assert fault is None, fault
