@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkit_core import open_raft
+from raftkit_core.runtime.replay_python import PYTHON
 from raftkit_http import SyncClient
 
 pytestmark = pytest.mark.slow
@@ -31,6 +32,9 @@ class Base(Replicated, name="kiosk/1", run_on="leader"):
 class Running(Base):
     @command
     def expire(self) -> None: ...
+
+class Everywhere(Running, run_on="all"):
+    pass
 
 class Grown(Running):
     notes: list[str]
@@ -92,6 +96,24 @@ def test_each_verdict_has_its_exit_status_and_its_reason(raftkit, serving, kiosk
     assert ("'computed': ['salts']" in salted, "hush" in salted) == (True, False)
     assert f"'file': {kiosk.__file__!r}" in salted
     assert "is not a replicated class" in raftkit("check", "deploy", "kiosk:token_hex").stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "python", "status", "text"),
+    [
+        ("Everywhere", PYTHON, 0, "Safe for a rolling deploy"),
+        ("Everywhere", "3.99", 5, f"this check runs on Python {PYTHON}, but n1 runs 3.99"),
+        ("Everywhere", "", 0, f"Python on n1 is unknown. A rolling deploy is safe only if it is {PYTHON}"),
+        ("Running", "3.99", 0, "it does not matter that this check runs on Python"),
+        ("Running", "", 0, "The version of Python on n1 is unknown."),
+    ],
+)
+def test_the_versions_of_python_are_compared(raftkit, serving, kiosk, monkeypatch, name, python, status, text):
+    monkeypatch.setattr("raftkit_core.services.status.PYTHON", python)
+    with serving(getattr(kiosk, name)) as url:
+        done = raftkit("--timeout", "30s", "check", "deploy", f"kiosk:{name}", endpoint=url)
+    assert done.exit_code == status
+    assert text in " ".join((done.stdout + done.stderr).split())
 
 
 def test_the_hint_fits_the_state_of_the_cluster(raftkit, serving, kiosk):

@@ -35,6 +35,15 @@ def test_versions_that_differ_are_listed_with_their_nodes() -> None:
     assert version_words(status(old, node())) == "mixed versions"
 
 
+def test_the_version_of_python_is_shown() -> None:
+    old, one, other = (
+        NodeStatus(id="n", cluster="demo", version="0.1.2", python=each) for each in ("", "3.14", "3.15")
+    )
+    assert (version_words(status(one, one)), lines(one, one)) == ("raftkit 0.1.2 on Python 3.14", [])
+    assert version_words(status(one, other)) == "mixed versions"
+    assert lines(old, one, other) == ["Python unknown on n1, 3.14 on n2, 3.15 on n3"]
+
+
 @pytest.mark.parametrize(
     ("last", "why"),
     [

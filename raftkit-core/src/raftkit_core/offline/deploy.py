@@ -22,6 +22,7 @@ from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.snapshots import HEADER_FRAME, Header
 from raftkit_core.replicated.running.state import State
+from raftkit_core.runtime.replay_python import PYTHON
 from raftkit_core.runtime.snapshots import adopt_levels
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
@@ -34,6 +35,10 @@ from raftkit_core.util.checkpoint import with_checkpoints
 
 _TYPES_FIRST = "if this release changes no method, deploy it; otherwise first deploy one that only adds the types"
 _FULL_STOP = "The data fits this code, so you can also run raftkit cluster prepare-edit and restart all nodes together"
+_OTHER_PYTHON = (
+    "if the nodes keep their Python, run this check on that version; to change it, run raftkit cluster prepare-edit"
+    " and restart all nodes together"
+)
 _CONSTANT = "write a constant, such as None, and let a command set the value"
 
 
@@ -59,9 +64,11 @@ class Forecast(msgspec.Struct, kw_only=True):
     """How long this process has taken to build the indexes."""
 
 
-async def check_deploy(path: Path, machine: ReplicatedMachine, other_import: Mapping[str, int]) -> Forecast:
+async def check_deploy(
+    path: Path, machine: ReplicatedMachine, other_import: Mapping[str, int], pythons: Mapping[str, str] = {}
+) -> Forecast:
     """Compare the new ``machine`` with the snapshot at ``path``. ``other_import`` has its ``declared_values`` in
-    another process. Raises: LevelTooLow, StorageError."""
+    another process, and ``pythons`` each member's version of Python, or "". Raises: LevelTooLow, StorageError."""
     saved = inspect(path)
     if (running := saved.header.machine) != machine.name:
         reason = f"the cluster runs {running}, and this class is named {machine.name}"
@@ -77,6 +84,7 @@ async def check_deploy(path: Path, machine: ReplicatedMachine, other_import: Map
     check.compare_types()
     await check.restore(path, saved.meta)
     check.check_computed_values()
+    check.compare_pythons(pythons)
     return check.found
 
 
@@ -211,6 +219,23 @@ class _Check:
         in_use = self._machine.declared_values()
         if (names := [name for name in self.found.computed if name in in_use]) and self.found.starts_after_full_stop:
             self._conclude("refused", f"{', '.join(names)} would depend on where and when a node starts", _CONSTANT)
+
+    def compare_pythons(self, pythons: Mapping[str, str]) -> None:
+        """Only commands that run on every node depend on the version of Python."""
+        others = ", ".join(f"{node} runs {each}" for node, each in sorted(pythons.items()) if each not in ("", PYTHON))
+        unknown = ", ".join(sorted(node for node, each in pythons.items() if not each))
+        if unknown or not (pythons or self._is_on_leader):  # a saved snapshot does not tell
+            note = f"The version of Python on {unknown or 'the nodes'} is unknown."
+            if not self._is_on_leader:
+                note += f" A rolling deploy is safe only if it is {PYTHON}, as in this check."
+            self.found.notes.append(note)
+        if not others:
+            return
+        difference = f"this check runs on Python {PYTHON}, but {others}"
+        if self._is_on_leader:
+            self.found.notes.append(f"Only the leader runs the commands, so it does not matter that {difference}.")
+        elif self.found.verdict != "refused":
+            self._conclude("refused", f"{difference}, and commands can compute other results there", _OTHER_PYTHON)
 
 
 def _unfit_timers(machine: LeaderMachine) -> Iterator[tuple[str, str]]:

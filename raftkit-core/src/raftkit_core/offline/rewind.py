@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftkit_core.errors import ConfigError, IdentityError
+from raftkit_core.errors import ConfigError, IdentityError, ReplayDiffers
 from raftkit_core.offline.archive import BackupFile, NewFile
 from raftkit_core.offline.seed import inspect, pieces
 from raftkit_core.offline.store import Progress, ProgressListener, no_progress
 from raftkit_core.runtime.log_writer import LogWriter
+from raftkit_core.runtime.replay_python import PYTHON, ran_on_other_python
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.state_machine.capture import captured
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -40,12 +41,19 @@ async def rewind(
     """Write the state after the entry ``until`` of a checked backup to the new file ``target``. ``older`` is a saved
     snapshot to begin with.
 
-    Raises: ConfigError if the files do not reach that index; IdentityError, LevelMismatch, StorageError.
+    Raises: ConfigError if the files do not reach that index; IdentityError, LevelMismatch, ReplayDiffers,
+    StorageError.
     """
     identity = backup.header.identity
     _check_machine(backup, machine)
     _check_committed(backup, until)
     base, chunks = _base_of(backup, until, older)
+    if until > _end_of(base) and ran_on_other_python(identity, machine):
+        raise ReplayDiffers(
+            f"{machine.name} has run on Python {identity.python}, and this is {PYTHON}, on which replaying its commands"
+            " can give other results than were acknowledged",
+            hint=f"run this command on Python {identity.python}",
+        )
     snapshots = MemorySnapshotStorage()
     try:
         await snapshots.open(context)

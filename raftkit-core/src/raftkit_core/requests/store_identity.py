@@ -97,6 +97,9 @@ class Identity:
     async def save_snapshot_place(self, place: str | msgspec.UnsetType) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, has_snapshot_in=place))
 
+    async def save_python(self, version: str) -> None:
+        await self._change(lambda current: msgspec.structs.replace(current, python=version))
+
     async def save_format(self) -> None:
         """Raise the storage's format number, so that older releases refuse to open it."""
         await self._change(lambda current: msgspec.structs.replace(current, format=max(current.format, STORE_FORMAT)))

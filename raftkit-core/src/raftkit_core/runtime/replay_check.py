@@ -79,6 +79,12 @@ class ReplayCheck:
         """The last entry that has a receipt from before the restart; -1 if there is none."""
         return self._receipted
 
+    @property
+    def compares_changes(self) -> bool:
+        """Whether there are receipts that cover what each command has changed. Those of a custom state machine say
+        only whether it was refused."""
+        return isinstance(self._machine, ClassMachine) and self._receipted >= 0
+
     def continue_after(self, index: int) -> None:
         """Stop expecting the saved hashes up to ``index``: a snapshot at that index has replaced the state, so those
         entries are not replayed."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
 from functools import partial
 
 from raftkit_core.errors import BadCommand, StorageError
@@ -35,8 +35,16 @@ async def check_stored_commands(
     Raises: LevelMismatch, StorageError."""
     stored = (identity.levels or {}).get(machine.name)
     check = _check_for(machine, stored) if stored else await _check_without_level(identity, snapshots, machine)
-    if check is None:
-        return
+    if check is not None:
+        async with aclosing(commands_to_replay(identity, storage, snapshots, machine)) as commands:
+            async for index, body in commands:
+                check(body, f"entry {index} of the log")
+
+
+async def commands_to_replay(
+    identity: StoreIdentity, storage: RaftLogStorage, snapshots: RaftSnapshotStorage, machine: RaftStateMachine
+) -> AsyncGenerator[tuple[int, bytes]]:
+    """Yield the index and the body of each command in the log that is not in the saved state. Raises: StorageError."""
     log = await storage.read_state()
     snapshot = await snapshots.current()
     state = await machine.applied_state()
@@ -45,7 +53,7 @@ async def check_stored_commands(
         entries = await read_stored(storage, start, stop, SCAN_BYTES)
         for entry in entries:
             if entry.log_id not in (identity.skipped or ()) and (body := _command_in(entry, machine.name)):
-                check(body, f"entry {entry.index} of the log")
+                yield entry.index, body
         start += len(entries)
         await asyncio.sleep(0)
 

@@ -74,6 +74,9 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     """The folder in which a node with ``rejoin_after_damage`` has a snapshot, or writes one before it purges; with a
     durable state machine, the path of that machine's data. If a start misses the state there, it was lost; otherwise
     the node may have been started with other settings."""
+    python: str | UnsetType = UNSET
+    """The minor version of Python, such as "3.14", on which the node has last started. Releases up to 0.1.24 ignore
+    it, and drop it when they save the identity."""
 
     @property
     def pending_skips(self) -> tuple[Skip, ...]:

@@ -91,7 +91,7 @@ function fill(parts, node, cluster, shared) {
     up: age(status?.uptime_ms),
   };
   for (const [key] of FACTS) say(parts.facts[key], facts[key]);
-  say(parts.kind, status ? `${status.storage.adapter || "?"} · ${status.state_machine} · ${status.version}` : "");
+  say(parts.kind, status ? `${status.storage.adapter || "?"} · ${status.state_machine} · ${status.version}${status.python ? ` on Python ${status.python}` : ""}` : "");
   say(parts.code, status?.code ? `code ${status.code}` : "");
   const page = node.id === cluster.asked ? null : pageOf(node);
   parts.link.hidden = !page;
