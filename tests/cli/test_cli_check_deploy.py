@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkit_core import open_raft
-from raftkit_core.runtime.replay_python import PYTHON
+from raftkit_core.state_machine.python_version import PYTHON
 from raftkit_http import SyncClient
 
 pytestmark = pytest.mark.slow

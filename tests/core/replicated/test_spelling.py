@@ -73,6 +73,17 @@ def test_a_stored_address_of_e_mail_is_not_validated_again():
     assert contact.sender == NameEmail("Ann", "ann@my-pc.local")
 
 
+class Mail(BaseModel):
+    to: list[NameEmail | str]
+
+
+@pytest.mark.parametrize("rules", [Rules.EXACT, Rules.ON_LEADER])
+def test_a_text_beside_an_address_of_e_mail_stays_text(rules):
+    mail = Mail(to=[NameEmail("Ann", "ann@example.com"), "sales", "a <b>"])
+    read = Reader(type_info(Mail), rules=rules).read(stored_form.encode(mail))
+    assert [(type(each), each) for each in read.to] == [(type(each), each) for each in mail.to]
+
+
 def test_a_kept_text_goes_with_its_value():
     before = len(spelling._kept_texts)
     contact = Reader(type_info(Contact), rules=Rules.ON_LEADER).read(respelled(b"//example", b"//EXAMPLE"))

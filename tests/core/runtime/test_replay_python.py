@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from contextlib import nullcontext
 
 import pytest
 from click.testing import CliRunner
@@ -11,9 +12,10 @@ from waiting import eventually
 
 from raftkit_cli.main import cli
 from raftkit_core import Node, Replicated, command, query
-from raftkit_core.errors import Overloaded, ReplayDiffers
-from raftkit_core.runtime.replay_python import PYTHON
+from raftkit_core.errors import Overloaded, RaftError, ReplayDiffers
+from raftkit_core.state_machine.python_version import PYTHON
 from raftkit_core.state_machine.simple import SimpleStateMachine
+from raftkit_core.system.levels import ClusterLevels
 
 pytestmark = pytest.mark.slow
 
@@ -185,3 +187,18 @@ async def test_point_in_time_recovery_needs_the_python_of_the_backup(tmp_path, u
     assert f"run this command on Python {PYTHON}" in (await raftkit(*rewind)).stderr
     use_python(PYTHON)
     assert (await raftkit(*rewind)).exit_code == 0
+
+
+@pytest.mark.parametrize(("machine", "is_refused"), [(Totals, True), (OnEveryNode, True), (OnLeader, False)])
+async def test_a_new_member_needs_the_python_of_those_who_run_commands(tmp_path, monkeypatch, machine, is_refused):
+    async with cluster_of(machine, tmp_path, 1) as cluster:
+        await cluster.start_all()
+        leader = await cluster.initialize()
+        await cluster.start("n2")
+        real = ClusterLevels._python.fget
+        later = property(lambda levels: real(levels) and (LATER if levels._node_id == "n2" else PYTHON))
+        monkeypatch.setattr(ClusterLevels, "_python", later)
+        adding = leader.add_learner("n2", Node(cluster.address("n2")))
+        with pytest.raises(RaftError, match=f"on Python {LATER}, as on n2") if is_refused else nullcontext():
+            await adding
+        assert ("n2" in leader.metrics().value.membership.membership.nodes) != is_refused

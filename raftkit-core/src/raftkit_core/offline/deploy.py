@@ -22,10 +22,10 @@ from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.snapshots import HEADER_FRAME, Header
 from raftkit_core.replicated.running.state import State
-from raftkit_core.runtime.replay_python import PYTHON
 from raftkit_core.runtime.snapshots import adopt_levels
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
+from raftkit_core.state_machine.python_version import PYTHON
 from raftkit_core.storage.snapshot_format import read_snapshot
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.kv import KV_MACHINE

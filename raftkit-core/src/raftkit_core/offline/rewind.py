@@ -13,10 +13,11 @@ from raftkit_core.offline.archive import BackupFile, NewFile
 from raftkit_core.offline.seed import inspect, pieces
 from raftkit_core.offline.store import Progress, ProgressListener, no_progress
 from raftkit_core.runtime.log_writer import LogWriter
-from raftkit_core.runtime.replay_python import PYTHON, ran_on_other_python
+from raftkit_core.runtime.replay_python import ran_on_other_python
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.state_machine.capture import captured
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.state_machine.python_version import PYTHON
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
 from raftkit_core.system.machine import SystemMachine

@@ -7,32 +7,25 @@ identity records the version. Stores of 0.1.24 and earlier have none, so they ca
 from __future__ import annotations
 
 import logging
-import sys
 from contextlib import aclosing
 from zlib import crc32
 
 from raftkit_core.errors import ReplayDiffers
 from raftkit_core.runtime.stored_commands import commands_to_replay
-from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.levels import RUNS_ON_LEADER
+from raftkit_core.state_machine.python_version import PYTHON, python_of_commands
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.kv import KV_MACHINE
 
 log = logging.getLogger("raftkit.runtime")
-
-PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 def ran_on_other_python(identity: StoreIdentity, machine: RaftStateMachine) -> bool:
     """Whether replaying the log of this store would run the application's code on another Python than before."""
-    if not identity.python or identity.python == PYTHON or machine.name == KV_MACHINE:
+    if not identity.python or identity.python == PYTHON:
         return False
-    if not isinstance(machine, EffectMachine):
-        return True
     stored = (identity.levels or {}).get(machine.name)
-    return machine.leader_runs_from > 1 and (stored is None or stored.places != RUNS_ON_LEADER)
+    return bool(python_of_commands(machine, 1 if stored is None else stored.level))
 
 
 async def check_python(

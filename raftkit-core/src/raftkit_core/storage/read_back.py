@@ -21,9 +21,10 @@ logger = logging.getLogger("raftkit.runtime")
 
 _OWN_MODULES = ("raftkit_core", "raftkit_sqlite", "raftkit_redis")
 """In every release, the storages of these packages keep the identity as one encoded value."""
-_DISPENSABLE = ("settling", "skips", "has_snapshot_in")
-"""A lost ``settling`` only delays a level, a lost ``has_snapshot_in`` only keeps a node from rejoining by itself, and a
-request to skip an entry checks for itself that ``skips`` is kept."""
+_DISPENSABLE = ("settling", "skips", "has_snapshot_in", "python")
+"""A lost ``settling`` only delays a level, a lost ``has_snapshot_in`` only keeps a node from rejoining by itself, a
+lost ``python`` is as in a store of 0.1.24, and a request to skip an entry checks for itself that ``skips`` is
+kept."""
 
 
 def set_maker(storage: RaftLogStorage, make: Callable[[], RaftLogStorage] | None) -> None:

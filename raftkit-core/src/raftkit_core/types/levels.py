@@ -28,6 +28,8 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
     """The checksum of each initial value and default of a replicated class, by the checksum of its name."""
     source: int = 0
     """The hash of that class's source; 0 if it is unknown."""
+    python: str = ""
+    """The minor version of Python, if every node runs the application's commands. Release 0.1.24 leaves it out."""
 
     def agrees_with(self, other: CodeLevels, level: int) -> bool:
         """Whether both define ``level`` alike."""
