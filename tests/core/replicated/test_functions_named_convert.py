@@ -1,11 +1,11 @@
-"""Only a method that may call ``msgspec.convert`` runs under a profiler."""
+"""Only a method that may call ``msgspec.convert`` has its calls watched."""
 
 import msgspec
 import msgspec as renamed
 import pytest
 from msgspec import convert as as_type
 
-from raftkit_core.replicated.tracking.direct_reads import may_read_directly
+from raftkit_core.replicated.tracking.direct_reads import watch_conversions
 
 
 def convert(price):
@@ -42,7 +42,7 @@ def by_local_module(data):
     ],
 )
 def test_a_use_of_msgspec_is_guarded(method):
-    assert may_read_directly(method, ())
+    assert watch_conversions(method, ())
 
 
 @pytest.mark.parametrize(
@@ -50,4 +50,4 @@ def test_a_use_of_msgspec_is_guarded(method):
     [lambda data: convert(data), lambda image: image.convert("RGB"), lambda data: convert(imports_something())],
 )
 def test_another_function_of_that_name_is_not(method):
-    assert not may_read_directly(method, ())
+    assert not watch_conversions(method, ())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from traceback import extract_tb
@@ -128,7 +129,7 @@ def _call(found: Callable[..., Any], name: str, arguments: Mapping[str, Any]) ->
 def _parameters(found: Any) -> frozenset[str]:
     """The names of the keyword arguments that ``found`` takes."""
     try:
-        parameters = inspect.signature(found).parameters.values()
+        parameters = inspect.signature(found, annotation_format=Format.FORWARDREF).parameters.values()
     except TypeError, ValueError:  # not callable, or a builtin without a signature
         return frozenset()
     return frozenset(each.name for each in parameters if each.kind is not each.POSITIONAL_ONLY)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast
@@ -210,7 +211,7 @@ def _without_url(factory: Callable[..., RaftStateMachine], name: str) -> StateMa
 def _accepts(factory: Callable[..., Any], count: int) -> bool:
     """Whether ``factory`` can be called with ``count`` positional arguments."""
     try:
-        inspect.signature(factory).bind(*range(count))
+        inspect.signature(factory, annotation_format=Format.FORWARDREF).bind(*range(count))
     except TypeError, ValueError:
         return False
     return True

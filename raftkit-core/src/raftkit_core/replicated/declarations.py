@@ -134,7 +134,7 @@ def _remedy(kind: type) -> str:
     return f"declare {bases[0]} in place of its subclass" if bases else _TYPES
 
 
-_TYPES = "use int, str, list, dict, deque …, a msgspec.Struct, a dataclass or a model of pydantic 2.11 or newer"
+_TYPES = "use int, str, list, dict, deque …, a msgspec.Struct, a dataclass or a model of pydantic 2.12 or newer"
 _HIDDEN_TYPE = (
     "a field or method with the name of a type hides that type; name its module, as in datetime.date or builtins.list"
 )

@@ -29,7 +29,9 @@ from raftkit_core.state_machine.classes import Code
 _LIBRARY_FOLDERS = frozenset(("site-packages", "dist-packages"))
 _LEFT_OUT = sys.stdlib_module_names | {f"raftkit_{each}" for each in ("core", "http", "sqlite", "redis", "cli")}
 _RECORD_LIBRARIES = frozenset(("attr", "attrs", "msgspec", "pydantic", "pydantic_core", "typing_extensions"))
-_IMPORT = re.compile(r"(?:^|[;:])[ \t]*(?:from +([\w.]+) +)?import\b *(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)", re.MULTILINE)
+_IMPORT = re.compile(
+    r"(?:^|[;:])[ \t]*(?:lazy +)?(?:from +([\w.]+) +)?import\b *(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)", re.MULTILINE
+)
 """An import statement: the module after ``from``, and what follows ``import``. Parsing a large project instead would
 delay each start by seconds."""
 

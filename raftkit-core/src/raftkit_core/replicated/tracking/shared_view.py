@@ -31,8 +31,6 @@ This assumes the following of CPython. A free-threaded build gives neither the f
   ``_clone_table`` swaps the class of a live dict for that moment.
 - Threads switch only at calls and backward jumps, so code outside a method does not meet the swapped class. Methods
   are excluded by a lock.
-- ``sys.getrefcount`` counts every reference. With it, ``_run_guarded`` finds the dicts that a method may pass to
-  ``msgspec.convert``, which bypasses their methods.
 
 The simpler ways cost too much, or fail:
 
