@@ -73,7 +73,7 @@ SEARCHES = [
     seeded(
         ("overload",), 6, *(f"suites/client_simulation/overload/test_{name}.py" for name in ("overload", "fairness"))
     ),
-    classes(100, "edited_programs", "against_plain_python", "copier"),
+    classes(100, "declared_types", "edited_programs", "against_plain_python", "copier"),
     classes(40, "leader_programs", "queries_beside_writes", "rows"),
     classes(8, "indexes_against_a_scan", "indexes_in_batches", "random_edits"),
     seeded(("clients", "classes"), 6, "core/replicated/test_watched_queries.py"),

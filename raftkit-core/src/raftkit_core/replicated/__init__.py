@@ -4,8 +4,9 @@ This folder has what users declare and call:
 
 - ``base`` is the class ``Replicated`` with its options; ``parts`` lets one class hold another.
 - ``methods`` has ``@command`` and ``@query``, and ``procedures`` has ``@procedure``.
-- ``schema`` reads a class when it is defined, ``declarations`` rejects what cannot be replicated, and ``attributes``
-  has its descriptors.
+- ``schema`` reads a class when it is defined, and ``attributes`` has its descriptors.
+  ``deferred_annotations`` evaluates its annotations; ``declarations`` and ``lost_types`` reject what cannot be
+  replicated.
 - ``indexes`` declares indexes on dicts, and reads them.
 - ``context`` is what a method can use on ``self``: the time, new ids, and the scheduling of timers.
 - ``calls`` is the caller's side: awaiting a call, and watching a query. ``wrong_types`` explains a wrong argument, and

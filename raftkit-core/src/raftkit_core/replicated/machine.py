@@ -11,6 +11,7 @@ from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.leader.machine import LeaderMachine
+from raftkit_core.replicated.lost_types import check_annotations
 from raftkit_core.replicated.running.codec import CallCodec, LeaderCallCodec
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -21,6 +22,8 @@ def machine_type(kind: Any) -> type[ReplicatedMachine]:
     """The state machine of a replicated class. Raises: ConfigError if the class has no command, or a type that cannot
     be restored."""
     schema = kind.__raftkit__
+    if getattr(kind, "__parameters__", ()):  # no subclass or holder has given them values
+        check_annotations(kind, schema.declared_types(), free=())
     if schema.has_default_run_on:  # any other class was checked when it was defined
         try:
             stored_types_of(schema)
@@ -42,6 +45,7 @@ def machine_type(kind: Any) -> type[ReplicatedMachine]:
             "codec": (LeaderCallCodec if is_on_leader else CallCodec)(schema),
             "leader_runs_from": schema.leader_runs_from or inf,
             "code_hash": schema.code_hash,
+            "untyped_spellings": tuple(schema.untyped_spellings),
             "new_in": schema.new_in,
             "oldest_level": schema.oldest_level,
         },

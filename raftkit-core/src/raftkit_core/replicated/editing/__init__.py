@@ -3,6 +3,7 @@
 - ``layouts`` reads stored values with edited types, and refuses an edit that would lose or change one.
 - ``stored_types`` decides which changes of types a rolling deploy may make, if commands run on the leader.
 - ``declared_values`` compares the initial values and defaults, which each process computes at its import.
+- ``untyped_data`` is the refusal of values that earlier releases have stored without their type.
 - ``equal_keys`` refuses an edit of ``__eq__`` that would merge stored keys.
 - ``omitted_fields`` reads a layout, to show records with all their fields where the class is missing.
 - ``derived_fields`` finds the stored fields for which edited validators derive other values.

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import re
+from annotationlib import type_repr
 from collections.abc import Iterator, Mapping
 from functools import reduce
+from itertools import zip_longest
 from operator import is_, or_
 from types import NoneType, UnionType
 from typing import (
@@ -12,6 +15,7 @@ from typing import (
     Any,
     Final,
     Generic,
+    NoDefault,
     NotRequired,
     Protocol,
     Required,
@@ -30,17 +34,39 @@ NO_RECURSION = "declare Any for JSON data, or a dataclass that refers to itself 
 
 def unwrapped(annotation: Any) -> tuple[Any, list[Any]]:
     """Return the type inside ``Annotated``, ``NewType``, ``Final`` and type aliases, and the metadata around it."""
-    metadata: list[Any] = []
+    *outer, inner = layers_of(annotation)
+    wrappers = (each for each in reversed(outer) if get_origin(each) is Annotated)
+    return inner, [metadata for each in wrappers for metadata in get_args(each)[1:]]
+
+
+def layers_of(annotation: Any) -> Iterator[Any]:
+    """Yield ``annotation``, and what is left of it after each step of :func:`unwrapped`."""
     while True:
+        yield annotation
         origin, arguments = get_origin(annotation), get_args(annotation)
         if origin in (Annotated, Final, Required, NotRequired):
-            annotation, metadata = arguments[0], [*arguments[1:], *metadata]
+            annotation = arguments[0]
         elif hasattr(annotation, "__supertype__"):
             annotation = annotation.__supertype__
         elif type(alias := origin or annotation).__name__ == "TypeAliasType":
             annotation = substituted(alias.__value__, dict(zip(alias.__type_params__, arguments, strict=False)))
         else:
-            return annotation, metadata
+            return
+
+
+def shown(annotation: Any) -> str:
+    """Spell ``annotation`` for a message, without the modules of its classes."""
+    return re.sub(r"(?:\w+\.|<locals>\.)+(?=\w)", "", type_repr(annotation))
+
+
+def untyped_value(variable: Any) -> Any:
+    """Return the type that msgspec reads for a type variable that has no value."""
+    return getattr(variable, "__bound__", None) or Any
+
+
+def without_variables(annotation: Any) -> Any:
+    """Return ``Box[Any]`` for ``Box`` or ``Box[T]``."""
+    return annotation[tuple(map(untyped_value, annotation.__parameters__))]
 
 
 def class_of(annotation: Any) -> Any:
@@ -61,9 +87,9 @@ def substituted(annotation: Any, variables: Mapping[Any, Any]) -> Any:
     return annotation[tuple(variables.get(each, each) for each in parameters)] if parameters else annotation
 
 
-def variables_by_class(annotation: Any) -> dict[type, dict[Any, Any]]:
+def variables_by_class(annotation: Any, *, with_defaults: bool = False) -> dict[type, dict[Any, Any]]:
     """Return the values of the type variables of a class and of each of its bases. For ``Box[int]``, the entry of
-    ``Box`` is ``{T: int}``."""
+    ``Box`` is ``{T: int}``. With ``with_defaults``, a base that lacks an argument gets its default."""
 
     def walk(annotation: Any) -> Iterator[tuple[type, dict[Any, Any]]]:
         kind = class_of(annotation)
@@ -71,10 +97,25 @@ def variables_by_class(annotation: Any) -> dict[type, dict[Any, Any]]:
             variables = dict(zip(vars(kind).get("__parameters__", ()), get_args(annotation), strict=False))
             for base in vars(kind).get("__orig_bases__", kind.__bases__):
                 if class_of(base) not in (Generic, Protocol):
-                    yield from walk(substituted(base, variables))
+                    yield from walk(substituted(with_default_arguments(base) if with_defaults else base, variables))
             yield kind, variables
 
     return dict(walk(annotation))
+
+
+def with_default_arguments(annotation: Any) -> Any:
+    """Return ``Box[int]`` for ``Box``, if that is declared as ``class Box[T = int]``. In ``Pair[int]``, Python has
+    filled in the default of ``class Pair[A, B = A]`` as ``A``; that becomes ``int`` too."""
+    kind, arguments = class_of(annotation), get_args(annotation)
+    parameters = vars(kind).get("__parameters__", ()) if isinstance(kind, type) and Generic in kind.__mro__ else ()
+    if not all(isinstance(each, TypeVar) for each in parameters) or not any(each.has_default() for each in parameters):
+        return annotation
+    values: dict[Any, Any] = {}
+    for each, given in zip_longest(parameters, arguments, fillvalue=NoDefault):
+        if each.has_default() and (given is NoDefault or given is each.__default__):
+            given = substituted(each.__default__, values)
+        values[each] = untyped_value(each) if given is NoDefault else given
+    return annotation if arguments == tuple(values.values()) else kind[tuple(values.values())]
 
 
 def declaring_class(kind: type, name: str) -> type:

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from msgspec import UNSET, inspect
 
 from raftkit_core.replicated.encoding import stored_form
-from raftkit_core.replicated.encoding.datatypes import FieldsType, members_of
+from raftkit_core.replicated.encoding.datatypes import FROZEN_DICTS, FieldsType, members_of
 from raftkit_core.replicated.encoding.readers import Reader
 from raftkit_core.replicated.encoding.records import RecordType, record_of, records_in
 from raftkit_core.replicated.encoding.rules import Rules
@@ -43,7 +43,7 @@ class _Fillers:
             return self._of_any(members)
         if isinstance(info, FieldsType):
             return self._records.get(id(info)) or self._of_record(info, record_of(info))
-        if isinstance(info, inspect.DictType):
+        if isinstance(info, inspect.DictType | inspect.FrozenDictType):
             return _of_dict(self.of(info.key_type), self.of(info.value_type))
         assert isinstance(info, inspect.TupleType | inspect.CollectionType), "no other type holds records"
         return _of_items(self._of_any(info.item_types if isinstance(info, inspect.TupleType) else [info.item_type]))
@@ -98,7 +98,7 @@ class _Fillers:
 
 def _of_dict(fill_key: Fill | None, fill_value: Fill | None) -> Fill:
     def fill(value: Any) -> None:
-        if isinstance(value, dict):
+        if isinstance(value, (dict, *FROZEN_DICTS)):
             if fill_key is not None:
                 for key in value:
                     fill_key(key)

@@ -1,0 +1,175 @@
+"""Type parameters, aliases and deferred annotations are honoured, or refused with the way on."""
+
+import builtins
+import functools
+import sys
+from dataclasses import dataclass
+from datetime import date, time
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkit_core import Part, Replicated, command, query
+from raftkit_core.errors import CommandRejected, ConfigError
+from raftkit_core.testing import rehearse
+
+frozendict = getattr(builtins, "frozendict", None)
+needs_frozendict = pytest.mark.skipif(sys.version_info < (3, 15), reason="frozendict is new in Python 3.15")
+
+type Swapped[V, K] = dict[K, V]
+
+
+@dataclass
+class Amount[T = Decimal]:
+    value: T
+
+
+@dataclass
+class Untyped[T = Any]:
+    value: T
+
+
+@dataclass
+class Order:
+    price: Amount
+
+
+class Table[T = Decimal](Replicated):
+    rows: list[T]
+
+    @command
+    def triple(self, value: T) -> str:
+        self.rows.append(value)
+        return repr(self.rows[0] * 3)
+
+
+def holder_of(annotation):
+    class Shop(Replicated):
+        held: annotation | None
+
+    return Shop
+
+
+@pytest.mark.parametrize("base", [Table, Table[Decimal]])
+def test_a_generic_base_has_its_argument_or_its_default(base):
+    class Prices(base):
+        pass
+
+    assert rehearse(Prices).triple(Decimal(15)).result() == "Decimal('45')"
+
+
+def test_a_part_has_its_default():
+    class Shelf[T = Decimal](Table[T], Part):
+        pass
+
+    class Shop(Replicated):
+        shelf: Shelf
+
+    assert rehearse(Shop).shelf.triple(Decimal(15)).result() == "Decimal('45')"
+
+
+def test_a_generic_class_with_a_default_does_not_run_by_itself():
+    with pytest.raises(ConfigError, match="default of the type parameter T"):
+        rehearse(Table)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "remedy", "untyped"),
+    [
+        (Amount, "[Decimal]", "the default Any"),
+        (list[Order], "[Decimal]", "the default Any"),
+        (Swapped[Decimal, str], "Swapped[K, V]", "dict[Decimal, str]"),
+        (tuple[int, *tuple[str, ...]], "use a list", "no *"),
+    ],
+)
+def test_an_annotation_that_would_be_lost_is_refused(annotation, remedy, untyped):
+    with pytest.raises(ConfigError) as refused:
+        holder_of(annotation)
+    assert remedy in refused.value.hint.partition(";")[0]
+    assert refused.value.hint.endswith(f"write {untyped} instead")
+
+
+@pytest.mark.parametrize("annotation", [Amount[Decimal], Amount[Any], Untyped, Swapped[str, str]])
+def test_others_are_not(annotation):
+    assert holder_of(annotation).__raftkit__.attributes.keys() == {"held"}
+
+
+@needs_frozendict
+def test_a_frozendict_is_refused_only_where_it_would_lose_its_types():
+    for kept in frozendict[str, Decimal], tuple[Path, frozendict[str, int]], tuple[Path, frozendict[Any, Any]]:
+        holder_of(kept)
+    for lost in frozendict[str, Path], tuple[Path, frozendict[str, Decimal]]:
+        with pytest.raises(ConfigError, match="would lose its types"):
+            holder_of(lost)
+
+
+@needs_frozendict
+def test_a_list_in_a_frozendict_is_guarded():
+    class Shop(Replicated):
+        SIZES = frozendict(bolt=[1])
+        held: frozendict[str, list[int]] = frozendict(bolt=[1])
+
+        @command
+        def change_constant(self) -> None:
+            self.SIZES["bolt"].append(2)
+
+        @command
+        def add(self, fails: bool) -> None:
+            self.held["bolt"].append(2)
+            if fails:
+                raise ValueError
+
+        @query
+        def sizes(self) -> list[list[int]]:
+            return [self.SIZES["bolt"], self.held["bolt"]]
+
+    shop = rehearse(Shop)
+    with pytest.raises((CommandRejected, TypeError), match="SIZES"):
+        shop.change_constant().result()
+    with pytest.raises(ValueError):  # noqa: PT011
+        shop.add(True).result()
+    shop.add(False).result()
+    assert shop.sizes().result() == [[1], [1, 2]]
+
+
+def test_a_member_that_is_named_like_a_type_hides_it_from_no_annotation():
+    class Alarm(Replicated):
+        files: dict[str, bytes]
+        rings_at: list[time]
+        days: set[date]
+        bytes: int = 0
+        time: float | None = None
+
+        @staticmethod
+        def set() -> None: ...
+
+        @functools.cache  # noqa: B019
+        def date(self) -> None: ...
+
+        @command
+        def add(self, at: time, day: date) -> str:
+            return repr([at, day, self.bytes, self.time])
+
+    assert rehearse(Alarm).add(time(12), date(2020, 1, 2)).result() == repr([time(12), date(2020, 1, 2), 0, None])
+
+
+def test_the_member_of_a_mixin_that_hides_a_type_is_named():
+    class Listed:
+        names: list[str]
+
+        @query
+        def list(self) -> int:
+            return len(self.names)
+
+    class Qualified:
+        names: builtins.list[str]
+
+        @command
+        def list(self) -> int:
+            return len(self.names)
+
+    with pytest.raises(ConfigError, match=r"Listed\.list hides the type list"):
+        type("Guests", (Listed, Replicated), {})
+    assert rehearse(type("Guests", (Qualified, Replicated), {})).list().result() == 0
