@@ -7,7 +7,6 @@ import re
 from annotationlib import type_repr
 from collections.abc import Iterator, Mapping
 from functools import reduce
-from itertools import zip_longest
 from operator import is_, or_
 from types import NoneType, UnionType
 from typing import (
@@ -111,7 +110,8 @@ def with_default_arguments(annotation: Any) -> Any:
     if not all(isinstance(each, TypeVar) for each in parameters) or not any(each.has_default() for each in parameters):
         return annotation
     values: dict[Any, Any] = {}
-    for each, given in zip_longest(parameters, arguments, fillvalue=NoDefault):
+    for at, each in enumerate(parameters):
+        given = arguments[at] if arguments else NoDefault
         if each.has_default() and (given is NoDefault or given is each.__default__):
             given = substituted(each.__default__, values)
         values[each] = untyped_value(each) if given is NoDefault else given

@@ -6,14 +6,14 @@ msgspec leaves such a default in the class. So ``vars()`` lacks the field, and s
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeAlias
 
 from msgspec import UNSET, inspect
 
 from raftkit_core.replicated.encoding import stored_form
-from raftkit_core.replicated.encoding.datatypes import FROZEN_DICTS, FieldsType, members_of
+from raftkit_core.replicated.encoding.datatypes import FieldsType, members_of
 from raftkit_core.replicated.encoding.readers import Reader
 from raftkit_core.replicated.encoding.records import RecordType, record_of, records_in
 from raftkit_core.replicated.encoding.rules import Rules
@@ -98,7 +98,7 @@ class _Fillers:
 
 def _of_dict(fill_key: Fill | None, fill_value: Fill | None) -> Fill:
     def fill(value: Any) -> None:
-        if isinstance(value, (dict, *FROZEN_DICTS)):
+        if isinstance(value, Mapping):
             if fill_key is not None:
                 for key in value:
                     fill_key(key)

@@ -207,7 +207,7 @@ def _bases(owner: Any) -> Iterable[Any]:
 
 def _attributes_of(owner: Any) -> Mapping[str, object]:
     if issubclass(type(owner), type | ModuleType):
-        return vars(owner)
+        return dict(vars(owner))
     with suppress(Exception):  # it has slots, or is a proxy whose ``__dict__`` is a property
         return dict(object.__getattribute__(owner, "__dict__"))
     return {}
