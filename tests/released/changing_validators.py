@@ -51,6 +51,7 @@ class Payment(msgspec.Struct):
 
 
 class Custom(SimpleStateMachine):
+    state_type = Any
     name = "till/1"
     codec = MsgspecCodec(Payment, int)
     cents = 0

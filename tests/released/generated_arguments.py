@@ -1,5 +1,6 @@
 """Each kind of state machine, with a command whose argument decodes differently each time."""
 
+from typing import Any
 from uuid import UUID, uuid4
 
 import msgspec
@@ -31,6 +32,7 @@ class OnLeader(Everywhere, name="orders/1", run_on="leader"): ...
 
 
 class Custom(SimpleStateMachine):
+    state_type = Any
     name = "orders/1"
     codec = MsgspecCodec(Order, int)
     count = 0

@@ -84,6 +84,7 @@ SEARCHES = [
     seeded(("classes",), 20, "core/recipes/test_expiring_dict.py", "core/recipes/test_work_queue.py"),
     seeded(("classes",), 6, "core/recipes/test_named_queues.py"),
     seeded(("clients",), 4, "suites/client_simulation/test_named_queues_under_faults.py"),
+    seeded(("clients",), 4, "suites/client_simulation/test_unawaited_commands.py"),
     seeded(("classes",), 20, "core/recipes/test_topics.py"),
     seeded(("clients",), 6, "suites/client_simulation/test_topics_and_pages.py"),
     Search("leaks: cycles", ("leaks",), 10, "python tests/suites/leaks --sample {count} --seed {first}"),

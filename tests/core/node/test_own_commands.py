@@ -100,6 +100,7 @@ def same(one, other):
 
 
 class Echo(SimpleStateMachine):
+    state_type = Any
     name = "echo/1"
     command_type = result_type = query_type = Everything
 

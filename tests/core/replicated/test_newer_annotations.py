@@ -71,24 +71,25 @@ def test_a_part_has_its_default():
 
 
 def test_a_generic_class_with_a_default_does_not_run_by_itself():
-    with pytest.raises(ConfigError, match="default of the type parameter T"):
+    with pytest.raises(ConfigError, match="default of the type parameter T of Table") as refused:
         rehearse(Table)
+    assert refused.value.hint.startswith("run a subclass of Table[…]")
 
 
 @pytest.mark.parametrize(
     ("annotation", "remedy", "untyped"),
     [
-        (Amount, "[Decimal]", "the default Any"),
-        (list[Order], "[Decimal]", "the default Any"),
-        (Swapped[Decimal, str], "Swapped[K, V]", "dict[Decimal, str]"),
-        (tuple[int, *tuple[str, ...]], "use a list", "no *"),
+        (Amount, "Amount[…]", "make that default Any"),
+        (list[Order], "Amount[…]", "make that default Any"),
+        (Swapped[Decimal, str], "Swapped[K, V]", "write dict[Decimal, str]"),
+        (tuple[int, *tuple[str, ...]], "use a list", "remove the *"),
     ],
 )
 def test_an_annotation_that_would_be_lost_is_refused(annotation, remedy, untyped):
     with pytest.raises(ConfigError) as refused:
         holder_of(annotation)
     assert remedy in refused.value.hint.partition(";")[0]
-    assert refused.value.hint.endswith(f"write {untyped} instead")
+    assert f"{untyped} instead" in refused.value.hint
 
 
 @pytest.mark.parametrize("annotation", [Amount[Decimal], Amount[Any], Untyped, Swapped[str, str]])

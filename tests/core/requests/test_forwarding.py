@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 from cluster_steps import ALL, others
@@ -82,6 +83,7 @@ async def test_writes_that_wait_for_a_leader_are_bounded_and_not_encoded_again_a
 
 async def test_a_forwarded_command_that_is_nested_too_deeply_is_refused() -> None:
     class Count(SimpleStateMachine):
+        state_type = Any
         applied = 0
 
         def apply(self, command: object) -> int:

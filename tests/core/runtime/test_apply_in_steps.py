@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from typing import Any
 
 import pydantic
 import pytest
@@ -37,6 +38,7 @@ class Orders(Replicated, name="orders/1", run_on="all"):
 
 
 class Numbers(SimpleStateMachine):
+    state_type = Any
     command_type = float
 
     def __init__(self):

@@ -150,6 +150,7 @@ def check(cluster: MemoryCluster, writers: Writers) -> None:
 class Notes(SimpleStateMachine):
     """A state machine that stores every list it receives, unchanged."""
 
+    state_type = Any
     name = "notes/1"
     command_type = list[int]
     result_type = int

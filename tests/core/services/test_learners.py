@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 from cluster_steps import last_index, others, write_through_any, write_together
@@ -36,6 +37,7 @@ async def test_add_learner_returns_when_the_learner_has_caught_up() -> None:
 
 
 class Loans(SimpleStateMachine):
+    state_type = Any
     apply = get_state = set_state = lambda *_: None
 
 

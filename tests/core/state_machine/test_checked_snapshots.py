@@ -41,6 +41,8 @@ class Ledger(msgspec.Struct):
 
 def holding(state, state_type=Any):
     class Holder(SimpleStateMachine):
+        state_type = Any
+
         def apply(self, command):
             return None
 
@@ -128,6 +130,7 @@ async def test_a_subclass_with_its_own_restore_is_not_checked():
 
 
 class Rooms(SimpleStateMachine):
+    state_type = Any
     command_type = str
     members = set
 

@@ -100,6 +100,8 @@ def test_a_deeply_nested_result_is_encoded_and_decoded_at_any_stack_depth(on_sta
 class Last(SimpleStateMachine):
     """Keeps the last command."""
 
+    state_type = Any
+
     def __init__(self) -> None:
         self.command: Any = None
 

@@ -3,6 +3,7 @@
 import json
 import typing
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 import pytest
@@ -33,6 +34,7 @@ class WithCheck(Deposit):
 
 
 class Ledger(SimpleStateMachine):
+    state_type = Any
     name = "ledger/1"
     command_type = Deposit
     balance = 0

@@ -54,6 +54,8 @@ class Counter(SimpleStateMachine):
 
 
 class Journal(SimpleStateMachine):
+    state_type = Any
+
     def __init__(self) -> None:
         self.lines: list[tuple[int, int, Any]] = []
 
@@ -219,6 +221,8 @@ async def test_a_state_that_cannot_be_read_leaves_the_machine_as_it_was() -> Non
 
 def test_a_machine_without_apply_cannot_be_made() -> None:
     class Half(SimpleStateMachine):
+        state_type = Any
+
         def get_state(self) -> None: ...
 
         def set_state(self, state: None) -> None: ...

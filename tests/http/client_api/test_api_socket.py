@@ -196,6 +196,7 @@ async def test_a_page_of_another_origin_gets_no_socket(api_node: Any) -> None:
 
 
 class TooLargeResults(SimpleStateMachine):
+    state_type = Any
     name = "large/1"
 
     def apply(self, command: Any) -> int:

@@ -38,12 +38,14 @@ def drop_timer(self: Any, id: int) -> bool:
     return bool(vars(self)["_raftkit"].machine.drop_timer(id))
 
 
-def retry_timers(self: Any, method: str | None = None) -> int:
+def retry_timers(self: Any, method: str | None = None, *, limit: int | None = None) -> int:
     """Run the failed timers again, or only those of one method. Returns how many are now due.
 
-    They run in the order in which they were scheduled. Beyond 10,000 timers or 4 MiB, call this again.
+    They run in the order in which they were scheduled. With ``limit``, it takes as many of those as fit into one
+    command.
+    Raises: ValueError without it, for more than 10,000 timers or 4 MiB.
     """
-    return int(vars(self)["_raftkit"].machine.retry_timers(method))
+    return int(vars(self)["_raftkit"].machine.retry_timers(method, limit))
 
 
 def _command(function: Any) -> MarkedMethod:

@@ -35,27 +35,36 @@ def check_annotations(owner: type, annotations: Mapping[str, Any], free: Collect
     for name, annotation in annotations.items():
         for each, is_in_model in _annotations_in(annotation):
             if isinstance(each, TypeVar):
-                problem = None if each in free else _unused_default(each)
+                problem = None if each in free else _unused_default(each, owner, annotation)
             else:
                 problem = _unpacked(each) or _dependent_default(each) or _frozen_dict(each, annotation)
                 problem = problem or (None if is_in_model else _swapped_alias(each))
             if problem is not None:
                 what, remedy, untyped = problem
-                hint = f"{remedy}; if {owner.__name__} has data from 0.1.24 or earlier, write {untyped} instead"
+                hint = f"{remedy}; to read data of 0.1.24 or earlier as before, {untyped} instead"
                 raise ConfigError(f"{owner.__name__}.{name} cannot be replicated: {what}", hint=hint)
 
 
-def _unused_default(annotation: TypeVar) -> _Problem | None:
+def _unused_default(annotation: TypeVar, owner: type, whole: Any) -> _Problem | None:
     if not annotation.has_default():
         return None
     default, untyped = shown(annotation.__default__), shown(untyped_value(annotation))
     if default == untyped:
         return None
+    classes = [class_of(each) for each, _ in _annotations_in(whole)]
+    generic = next((each for each in classes if annotation in _parameters_of(each)), owner)
+    remedy = "run a subclass of" if generic is owner else "write"
     return (
-        f"its values would not be read back as {default}, the default of the type parameter {annotation.__name__}",
-        f"name that type in brackets, as in Amount[{default}]",
-        f"the default {untyped}",
+        f"its values would not be read back as {default}, the default of the type parameter {annotation.__name__} of"
+        f" {generic.__name__}",
+        f"{remedy} {generic.__name__}[…] with all its arguments, such as {default}",
+        f"make that default {untyped}",
     )
+
+
+def _parameters_of(kind: Any) -> tuple[Any, ...]:
+    found = getattr(kind, "__parameters__", ())
+    return models.type_variables(kind) or (found if isinstance(found, tuple) else ())
 
 
 def _dependent_default(annotation: Any) -> _Problem | None:
@@ -64,14 +73,14 @@ def _dependent_default(annotation: Any) -> _Problem | None:
     return (
         f"in {shown(annotation)}, the default that names another type parameter would be lost",
         f"write {shown(complete)}",
-        shown(without_variables(annotation)),
+        f"write {shown(without_variables(annotation))}",
     )
 
 
 def _unpacked(annotation: Any) -> _Problem | None:
     if getattr(annotation, "__unpacked__", False) is not True and get_origin(annotation) is not Unpack:
         return None
-    return f"{shown(annotation)} would be read as one item", "use a list, or a tuple within the tuple", "no *"
+    return f"{shown(annotation)} would be read as one item", "use a list, or a tuple within the tuple", "remove the *"
 
 
 def _swapped_alias(annotation: Any) -> _Problem | None:
@@ -86,7 +95,7 @@ def _swapped_alias(annotation: Any) -> _Problem | None:
     return (
         f"the type alias {alias.__name__} uses its parameters in another order than it declares them",
         f"declare them as {alias.__name__}[{', '.join(each.__name__ for each in used)}], and adapt its uses",
-        shown(alias.__value__[arguments]),
+        f"write {shown(alias.__value__[arguments])}",
     )
 
 
@@ -98,9 +107,10 @@ def _frozen_dict(annotation: Any, whole: Any) -> _Problem | None:
     if is_described_by_msgspec or not any(each.key_type == each.value_type == inspect.AnyType() for each in infos):
         return None
     return (
-        f"a {shown(annotation)} would lose its types in, around or beside a model, path, deque or added mapping",
+        f"a {shown(annotation)} would lose its types, because the same record, attribute or method has a pydantic"
+        " model, a path, or a class of the module collections",
         "use a dict",
-        "frozendict[Any, Any]",
+        "write frozendict[Any, Any]",
     )
 
 

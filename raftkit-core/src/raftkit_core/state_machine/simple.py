@@ -7,6 +7,7 @@ class Counter(SimpleStateMachine):
     name = "counter/1"
     command_type = Add
     result_type = int
+    state_type = int
 
     def __init__(self) -> None:
         self.value = 0
@@ -29,9 +30,9 @@ import inspect
 import logging
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
-from raftkit_core.errors import CommandRejected, StorageCorrupt
+from raftkit_core.errors import CommandRejected, ConfigError, StorageCorrupt
 from raftkit_core.state_machine.checked_snapshots import UNREADABLE, checked_parts, decode_state
 from raftkit_core.state_machine.interface import ApplyBatch, MsgspecCodec, RaftStateMachine, commands_of
 from raftkit_core.state_machine.levels import Levels
@@ -66,9 +67,9 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
 
     command_type: ClassVar[Any] = Any
     result_type: ClassVar[Any] = Any
-    state_type: ClassVar[Any] = Any
-    """The type that ``get_state`` returns. A snapshot is decoded as this type for ``set_state``. Without it, sets and
-    tuples come back as lists, and records as dicts."""
+    state_type: ClassVar[Any]
+    """The type that ``get_state`` returns; it is required. A snapshot is decoded as this type for ``set_state``. With
+    ``Any``, sets and tuples come back as lists, and records as dicts."""
 
     log_index: int = 0
     """During ``apply``, the log index of the command. It grows with every command, so it can serve as an id."""
@@ -98,6 +99,18 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
         if plain is not None:
             cls._apply_command = plain
             cls.apply = _batch_or_command(plain)  # type: ignore[assignment, method-assign]
+
+    if not TYPE_CHECKING:
+
+        def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+            made = super().__new__(cls)
+            if not hasattr(cls, "state_type"):
+                raise ConfigError(
+                    f"{cls.__name__} names no state_type, so a snapshot would turn its tuples and sets into lists",
+                    hint="name what get_state returns, as in state_type = dict[str, int]; if the machine has data"
+                    " already, write state_type = typing.Any to go on as before",
+                )
+            return made
 
     @abstractmethod
     def apply(self, command: Any) -> Any:

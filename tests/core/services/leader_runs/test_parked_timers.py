@@ -121,9 +121,11 @@ async def test_all_failed_timers_are_kept_and_retried_in_portions(monkeypatch):
         await seats.hold(list(range(10)), note="x" * 1000)
         await asyncio.sleep(2)
         Release.has_bug = False
-        assert await seats.retry_timers() == 4
+        with pytest.raises(ValueError, match=r"repeat retry_timers\(limit="):
+            await seats.retry_timers()
+        assert await seats.retry_timers(limit=9) == 4
         monkeypatch.setattr(machine, "MAX_EFFECT_BYTES", 7000)
-        assert [await seats.retry_timers() for _ in range(3)] == [3, 3, 0]
+        assert [await seats.retry_timers(limit=9) for _ in range(3)] == [3, 3, 0]
         await asyncio.sleep(1)
         assert await seats.gone() == list(range(10))
 
