@@ -61,10 +61,11 @@ as_lines = functools.partial(msgspec.convert, type=dict[str, Line])
 
 
 class Converting(Replicated, name="shop/1", run_on="all"):
-    """0.1.24 has guarded only the first conversion."""
+    """0.1.24 has guarded ``lines`` and ``held``, but not ``hidden``."""
 
     lines: dict[str, Line]
     hidden: dict[str, Line]
+    held: dict[str, Line]
 
     @command
     def put(self, value: Decimal) -> None:
@@ -72,12 +73,17 @@ class Converting(Replicated, name="shop/1", run_on="all"):
             each.price += 1
         for each in as_lines(self.hidden).values():
             each.price += 2
+        held = self.held
+        step = msgspec.convert("3", int, strict=False)
+        for each in as_lines(held).values():
+            each.price += step
+        self.held[str(len(held))] = Line(int(value))
         self.lines[str(len(self.lines))] = Line(int(value))
         self.hidden[str(len(self.hidden))] = Line(int(value))
 
     @query
     def shown(self) -> list[str]:
-        return [repr(each) for each in (*self.lines.values(), *self.hidden.values())]
+        return [repr(each) for each in (*self.lines.values(), *self.hidden.values(), *self.held.values())]
 
 
 def class_named(name):

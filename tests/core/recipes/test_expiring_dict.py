@@ -118,14 +118,14 @@ def test_limits_are_refused_by_name():
     small.set("a", 1, 60).result()
     small.set("a", 2, 60).result()
     for call, error, text in [
-        (small.set("b", 1, 60), DictFull, "max_keys = 1"),
-        (small.set("a", 1, 0), ValueError, "ttl must be above 0"),
-        (small.add("a", 1, float("nan")), ValueError, "ttl must be above 0"),
-        (small.renew("a", float("inf")), CommandRejected, "MAX_DELAY_MS"),
-        (small.items(10_001), ValueError, "MAX_LISTED"),
+        (lambda: small.set("b", 1, 60), DictFull, "max_keys = 1"),
+        (lambda: small.set("a", 1, 0), ValueError, "ttl must be above 0"),
+        (lambda: small.add("a", 1, float("nan")), ValueError, "ttl must be above 0"),
+        (lambda: small.renew("a", float("inf")), CommandRejected, "MAX_DELAY_MS"),
+        (lambda: small.items(10_001), ValueError, "MAX_LISTED"),
     ]:
         with pytest.raises(error, match=text):
-            call.result()
+            call().result()
     assert small.items().result() == [("a", 2)]
 
 

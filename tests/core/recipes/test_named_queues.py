@@ -256,26 +256,26 @@ def test_limits_and_bad_arguments_are_refused_by_name():
     first = small.put(1, queue="q" * 256, key="k" * 1024).result()
     assert small.put(2, queue="q" * 256, key="k" * 1024).result() == first
     for call, error, text in [
-        (small.put(2, queue="b"), QueueFull, "max_jobs = 1"),
-        (small.put(2, queue="q" * 257), ValueError, "MAX_NAME_CHARACTERS"),
-        (small.put(2, key="k" * 1025), ValueError, "MAX_KEY_CHARACTERS"),
-        (small.put(2, queue="q" * 256, key="k" * 1024, priority=101), ValueError, "MAX_PRIORITY"),
-        (small.take([]), ValueError, "MAX_QUEUES"),
-        (small.try_take(list(map(str, range(101)))), ValueError, "MAX_QUEUES"),
-        (small._claim("a", 30, True, ["q" * 257]), ValueError, "MAX_NAME_CHARACTERS"),
-        (small.take({"a", "b"}), TypeError, "not set"),
-        (small.take(b"a"), TypeError, "not bytes"),
-        (small.take(["a", None]), TypeError, "not NoneType"),
-        (small.take("a", visibility_timeout=0), ValueError, "visibility_timeout"),
-        (small.take(list(map(str, range(100))), timeout=1), WaitTimeout, "no job"),
-        (small.peek("a", 0), ValueError, "MAX_LISTED"),
-        (small.peek("a", 1001), ValueError, "MAX_LISTED"),
-        (small.peek("a", after="7"), BadCursor, "not a cursor"),
-        (small.queues(1001), ValueError, "MAX_LISTED"),
-        (small.dead_letters(1001, queue="a"), ValueError, "MAX_LISTED"),
+        (lambda: small.put(2, queue="b"), QueueFull, "max_jobs = 1"),
+        (lambda: small.put(2, queue="q" * 257), ValueError, "MAX_NAME_CHARACTERS"),
+        (lambda: small.put(2, key="k" * 1025), ValueError, "MAX_KEY_CHARACTERS"),
+        (lambda: small.put(2, queue="q" * 256, key="k" * 1024, priority=101), ValueError, "MAX_PRIORITY"),
+        (lambda: small.take([]), ValueError, "MAX_QUEUES"),
+        (lambda: small.try_take(list(map(str, range(101)))), ValueError, "MAX_QUEUES"),
+        (lambda: small._claim("a", 30, True, ["q" * 257]), ValueError, "MAX_NAME_CHARACTERS"),
+        (lambda: small.take({"a", "b"}), TypeError, "not set"),
+        (lambda: small.take(b"a"), TypeError, "not bytes"),
+        (lambda: small.take(["a", None]), TypeError, "not NoneType"),
+        (lambda: small.take("a", visibility_timeout=0), ValueError, "visibility_timeout"),
+        (lambda: small.take(list(map(str, range(100))), timeout=1), WaitTimeout, "no job"),
+        (lambda: small.peek("a", 0), ValueError, "MAX_LISTED"),
+        (lambda: small.peek("a", 1001), ValueError, "MAX_LISTED"),
+        (lambda: small.peek("a", after="7"), BadCursor, "not a cursor"),
+        (lambda: small.queues(1001), ValueError, "MAX_LISTED"),
+        (lambda: small.dead_letters(1001, queue="a"), ValueError, "MAX_LISTED"),
     ]:
         with pytest.raises(error, match=text):
-            call.result()
+            call().result()
     assert small.counts().result() == QueueCounts(1, 0, 0, 0, 0)
 
 
@@ -286,7 +286,7 @@ def test_a_holder_that_runs_on_every_node_is_refused():
             jobs: NamedQueues[str]
 
 
-def test_a_command_of_the_holder_sees_its_own_jobs(monkeypatch):
+def test_a_command_of_the_holder_sees_its_own_jobs():
     class Pipeline(Replicated):
         jobs: NamedQueues[str]
 
@@ -295,9 +295,8 @@ def test_a_command_of_the_holder_sees_its_own_jobs(monkeypatch):
             for item in items:
                 self.jobs.put(item, queue="a", key=item).result()
             first = self.jobs.try_take("a").result()
-            return first.item, self.jobs.clear("a").result(), self.jobs.size("a").result()
+            return first.item, self.jobs.clear("a", limit=2).result(), self.jobs.size("a").result()
 
-    monkeypatch.setattr(named_queues, "MAX_LISTED", 2)
     assert rehearse(Pipeline).fill("xxyzyw").result() == ("x", 2, 1)
 
 

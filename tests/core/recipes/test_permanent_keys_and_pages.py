@@ -97,19 +97,18 @@ def test_a_page_skips_expired_keys_whose_timers_are_late():
     assert cache.items(1, after=None).result() == [("c", 0)]
 
 
-def test_clear_works_in_steps_and_cancels_timers(monkeypatch):
+def test_clear_works_in_steps_and_cancels_timers():
     class Timed(ExpiringDict[str, int]):
         @query
         def has_timer(self, key: str) -> bool:
             return self.timer_due_ms(key) is not None
 
-    monkeypatch.setattr(expiring_dict, "MAX_CLEARED", 2)
     cache = rehearse(Timed)
     for key in "abcd":
         cache.set(key, 0, 60).result()
     cache.renew("d", inf).result()
     assert [cache.has_timer(key).result() for key in "cd"] == [True, False]
-    assert [cache.clear().result() for _ in range(3)] == [2, 2, 0]
+    assert [cache.clear(limit=2).result() for _ in range(3)] == [2, 2, 0]
     assert not cache.has_timer("c").result()
 
 
@@ -126,15 +125,15 @@ def test_commands_that_every_node_runs_refuse_what_is_new():
     app = rehearse(Everywhere)
     app.cache.set("a", 1, 60).result()
     for call, error, text in [
-        (app.cache.set("a", 2, inf), CommandRejected, "MAX_DELAY_MS"),
-        (app.hits.increment("a", ttl=inf), CommandRejected, "MAX_DELAY_MS"),
-        (app.set_and_list("b"), TypeError, 'no prefix in a command of a class with run_on="all"'),
-        (app.cache.clear(), CommandRejected, "run on the leader"),
-        (app.clear_now(), CommandRejected, "run on the leader"),
-        (app.clear_later(), CommandRejected, "run on the leader"),
+        (lambda: app.cache.set("a", 2, inf), CommandRejected, "MAX_DELAY_MS"),
+        (lambda: app.hits.increment("a", ttl=inf), CommandRejected, "MAX_DELAY_MS"),
+        (lambda: app.set_and_list("b"), TypeError, 'no prefix in a command of a class with run_on="all"'),
+        (lambda: app.cache.clear(), CommandRejected, "run on the leader"),
+        (lambda: app.clear_now(), CommandRejected, "run on the leader"),
+        (lambda: app.clear_later(), CommandRejected, "run on the leader"),
     ]:
         with pytest.raises(error, match=text):
-            call.result()
+            call().result()
     assert app.cache.items(prefix="").result() == [("a", 1)]
 
 

@@ -156,15 +156,15 @@ def test_one_command_drops_a_bounded_number_of_messages(monkeypatch):
     publish(events, "a" * 9)
     events.limit(1).result()
     publish(events, "a")
-    assert [events.clear().result() for _ in range(5)] == [2, 2, 2, 2, 0]
+    assert [events.clear(limit=2).result() for _ in range(5)] == [2, 2, 2, 2, 0]
 
 
 def test_bad_arguments_are_refused():
     events = limited(10)
     assert publish(events, ["", "x" * 256])
-    for call in events.publish("x" * 257, ""), events.cursor("x" * 257), events.since("x" * 257, 0):
+    for method, *rest in (events.publish, ""), (events.cursor,), (events.since, 0):
         with pytest.raises(ValueError, match="MAX_TOPIC_CHARACTERS"):
-            call.result()
+            method("x" * 257, *rest).result()
     for limit in 0, 1001:
         with pytest.raises(ValueError, match="MAX_LISTED"):
             items(events, "a", 0, limit)

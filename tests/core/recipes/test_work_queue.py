@@ -14,6 +14,7 @@ from core.recipes.driven import Driven
 from raftkit_core import Replicated, command
 from raftkit_core.errors import CommandRejected, LevelTooLow, OutcomeUnknown, RaftError, Unreachable, WaitTimeout
 from raftkit_core.recipes import DeadLetter, QueueCounts, QueueFull, WorkQueue, work_queue
+from raftkit_core.replicated.leader.working_timers import WorkingTimers
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.levels import ClusterLevels
@@ -154,16 +155,16 @@ def test_limits_and_bad_arguments_are_refused_by_name(monkeypatch):
     assert [small._is_waiting(token).result() for token in "abc"] == [False, True, True]
     small.put(1).result()
     for call, error, text in [
-        (small.put(2), QueueFull, "max_jobs = 1"),
-        (small.put(2, priority=101), ValueError, "MAX_PRIORITY"),
-        (small.put(2, max_attempts=0), ValueError, "max_attempts"),
-        (small.put(2, delay=float("nan")), ValueError, "delay"),
-        (small.take(visibility_timeout=0), ValueError, "visibility_timeout"),
-        (small.take(timeout=-1), ValueError, "timeout"),
-        (small.dead_letters(1001), ValueError, "MAX_LISTED"),
+        (lambda: small.put(2), QueueFull, "max_jobs = 1"),
+        (lambda: small.put(2, priority=101), ValueError, "MAX_PRIORITY"),
+        (lambda: small.put(2, max_attempts=0), ValueError, "max_attempts"),
+        (lambda: small.put(2, delay=float("nan")), ValueError, "delay"),
+        (lambda: small.take(visibility_timeout=0), ValueError, "visibility_timeout"),
+        (lambda: small.take(timeout=-1), ValueError, "timeout"),
+        (lambda: small.dead_letters(1001), ValueError, "MAX_LISTED"),
     ]:
         with pytest.raises(error, match=text):
-            call.result()
+            call().result()
     assert small.counts().result().ready == 1
 
 
@@ -429,7 +430,8 @@ def test_a_withdrawn_call_passes_its_turn_on_and_its_late_claim_takes_nothing(mo
 
 
 @pytest.mark.virtual_time
-async def test_a_receipt_means_nothing_in_another_cluster():
+async def test_a_receipt_means_nothing_in_another_cluster(monkeypatch):
+    monkeypatch.setattr(WorkingTimers, "skip_ids", lambda *_: None)  # as in clusters with short ids
     deliveries = []
     for seed in 1, 2:
         async with memory_cluster(1, seed=seed, machine=Served) as cluster:

@@ -32,7 +32,14 @@ def by_import(shop):
     return convert(shop.lines, Lines)
 
 
+class Loader:
+    @functools.singledispatchmethod
+    def load(self, data):
+        return msgspec.convert(data, Lines)
+
+
 WAYS = {
+    "dispatch": lambda shop: Loader().load(shop.lines),
     "plain": lambda shop: msgspec.convert(shop.lines, Lines),
     "keywords": lambda shop: msgspec.convert(type=Lines, obj=shop.lines),
     "nested": lambda shop: msgspec.convert({"lines": shop.lines}, View).lines,

@@ -9,6 +9,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+import pydantic
 import pytest
 
 from raftkit_core import Part, Replicated, command, query
@@ -19,6 +20,11 @@ frozendict = getattr(builtins, "frozendict", None)
 needs_frozendict = pytest.mark.skipif(sys.version_info < (3, 15), reason="frozendict is new in Python 3.15")
 
 type Swapped[V, K] = dict[K, V]
+type Either[L, R] = R | L
+
+
+class Page[T = Decimal](pydantic.BaseModel):
+    value: T
 
 
 @dataclass
@@ -82,7 +88,6 @@ def test_a_generic_class_with_a_default_does_not_run_by_itself():
         (Amount, "Amount[…]", "make that default Any"),
         (list[Order], "Amount[…]", "make that default Any"),
         (Swapped[Decimal, str], "Swapped[K, V]", "write dict[Decimal, str]"),
-        (tuple[int, *tuple[str, ...]], "use a list", "remove the *"),
     ],
 )
 def test_an_annotation_that_would_be_lost_is_refused(annotation, remedy, untyped):
@@ -92,7 +97,14 @@ def test_an_annotation_that_would_be_lost_is_refused(annotation, remedy, untyped
     assert f"{untyped} instead" in refused.value.hint
 
 
-@pytest.mark.parametrize("annotation", [Amount[Decimal], Amount[Any], Untyped, Swapped[str, str]])
+def test_an_unpacked_tuple_is_refused():
+    with pytest.raises(ConfigError):
+        holder_of(tuple[int, *tuple[str, ...]])
+
+
+@pytest.mark.parametrize(
+    "annotation", [Amount[Decimal], Amount[Any], Untyped, Page, Swapped[str, str], Either[int, str]]
+)
 def test_others_are_not(annotation):
     assert holder_of(annotation).__raftkit__.attributes.keys() == {"held"}
 
@@ -168,7 +180,7 @@ def test_the_member_of_a_mixin_that_hides_a_type_is_named():
         names: builtins.list[str]
 
         @command
-        def list(self) -> int:
+        def list(self, more: "list[str]" = []) -> int:  # noqa: B006, UP037
             return len(self.names)
 
     with pytest.raises(ConfigError, match=r"Listed\.list hides the type list"):

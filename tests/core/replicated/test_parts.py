@@ -170,7 +170,7 @@ def test_names_beside_a_subclass_do_not_change_the_types_of_its_base():
     assert edits.take().result().item == Edit(1)
 
 
-def test_a_generic_class_that_is_no_part_keeps_the_schema_that_released_versions_gave_it():
+def test_a_generic_class_that_is_no_part_gets_its_argument_too():
     class Box(Replicated, Generic[T], run_on="all"):
         @command
         def put(self, item: T) -> None: ...
@@ -178,7 +178,7 @@ def test_a_generic_class_that_is_no_part_keeps_the_schema_that_released_versions
     class Numbers(Box[int]):
         pass
 
-    assert Levels.of(machine_type(Numbers)()).description(1)["command[put].item"] == "any"
+    assert Levels.of(machine_type(Numbers)()).description(1)["command[put].item"] == "int"
 
 
 @pytest.mark.slow

@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 from cluster_steps import ALL
-from msgspec.structs import replace
 
 from raftkit_core.config import Config
-from raftkit_core.errors import IdentityError, LevelMismatch, NeedsRejoin, PeerBusy
+from raftkit_core.errors import IdentityError, NeedsRejoin, PeerBusy
 from raftkit_core.requests.peer_rpc import TERM_JUMP_MAX
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
@@ -72,15 +71,14 @@ async def test_a_hello_with_other_settings_is_refused(changed: dict[str, Any]) -
             await Inside(raft).service.hello(hello(raft, **changed))
 
 
-async def test_a_peer_without_level_7_is_refused_with_the_way_on_and_logged_once(caplog) -> None:
+async def test_a_peer_of_an_earlier_protocol_is_refused_with_the_way_on_and_logged_once(caplog) -> None:
     async with memory_cluster(3) as cluster:
         await cluster.stop("n3")
         raft = cluster.raft("n1")
-        levels = Inside(raft).service.levels.said()
-        old = levels | {"system/1": replace(levels["system/1"], reached=6, known={6: ""})}
+        old = hello(raft, node_id="n3", cluster_id=raft.cluster_id, protocol_min=1, protocol_max=1)
         for _ in range(2):
-            with pytest.raises(LevelMismatch, match=r"n3 runs raftkit 0\.1\.20 or older") as refused:
-                await Inside(raft).service.hello(hello(raft, node_id="n3", cluster_id=raft.cluster_id, levels=old))
+            with pytest.raises(IdentityError, match="the raftkit of n3 is too old") as refused:
+                await Inside(raft).service.hello(old)
         assert "stop all nodes" in refused.value.hint
         assert caplog.text.count("n3 is refused") == 1
         assert await raft.kv_put("k", b"v")

@@ -8,6 +8,7 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+from seeding import seeds
 
 from raftkit_core import command, query
 from raftkit_core.errors import RaftError

@@ -48,7 +48,8 @@ def _check_mixin(mixin: type) -> None:
     hiding = _hiding_members(mixin)
     for each in filter(_is_deferred, _annotated(mixin)) if hiding else ():
         for text in get_annotations(each, format=Format.STRING).values():
-            for name in hiding.intersection(node.id for node in ast.walk(ast.parse(text)) if type(node) is ast.Name):
+            named = (node.id for node in ast.walk(ast.parse(text)) if type(node) is ast.Name)
+            for name in hiding.intersection(named, each.__annotate__.__code__.co_names):  # it lacks quoted names
                 raise refused(
                     f"{mixin.__name__}.{name} hides the type {name} from the annotation {text}",
                     f"name the type with its module, as in builtins.list or datetime.date; or derive {mixin.__name__}"

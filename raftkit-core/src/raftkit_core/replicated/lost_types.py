@@ -24,7 +24,7 @@ from raftkit_core.replicated.encoding.annotations import (
 )
 from raftkit_core.replicated.encoding.datatypes import FROZEN_DICTS, cached, contains, type_info, types_in
 
-_KEPT_UNTYPED = (str, int, bool, None, type(None), Any)
+_KEPT_UNTYPED = (str, int, float, bool, bytes, None, type(None), Any)
 """A value of these types is read back as it was written, even if its type is not known."""
 _Problem: TypeAlias = tuple[str, str, str]
 """What would be lost, what to write, and what to write so that stored data opens unchanged."""
@@ -49,10 +49,12 @@ def _unused_default(annotation: TypeVar, owner: type, whole: Any) -> _Problem | 
     if not annotation.has_default():
         return None
     default, untyped = shown(annotation.__default__), shown(untyped_value(annotation))
-    if default == untyped:
+    if default == untyped or (annotation.__default__ in _KEPT_UNTYPED and annotation.__bound__ is None):
         return None
     classes = [class_of(each) for each, _ in _annotations_in(whole)]
     generic = next((each for each in classes if annotation in _parameters_of(each)), owner)
+    if models.is_model(generic):  # pydantic uses the default
+        return None
     remedy = "run a subclass of" if generic is owner else "write"
     return (
         f"its values would not be read back as {default}, the default of the type parameter {annotation.__name__} of"
@@ -88,9 +90,10 @@ def _swapped_alias(annotation: Any) -> _Problem | None:
     alias, arguments = get_origin(annotation), get_args(annotation)
     if not isinstance(alias, TypeAliasType):
         return None
+    if isinstance(alias.__value__, TypeVar):
+        return f"the type alias {alias.__name__} is only its parameter", "write that type itself", "write it so"
     used = getattr(alias.__value__, "__parameters__", ())
-    given = dict(zip(alias.__type_params__, arguments, strict=False))
-    if len(used) != len(arguments) or all(given.get(each) == arguments[at] for at, each in enumerate(used)):
+    if len(used) != len(arguments) or alias.__value__[arguments] == list(layers_of(annotation))[1]:
         return None
     return (
         f"the type alias {alias.__name__} uses its parameters in another order than it declares them",

@@ -7,7 +7,7 @@ import sys
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import cached_property, partial, partialmethod
+from functools import cached_property, partial, partialmethod, singledispatchmethod
 from importlib.util import resolve_name
 from itertools import chain
 from types import CellType, CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
@@ -19,6 +19,9 @@ from raftkit_core.replicated.tracking.cached_methods import CACHED_FUNCTION, Cac
 
 TABLE_ITEMS = 10_000
 """The search gives up on tables after this many items that are not scalars."""
+
+LIBRARY_FUNCTIONS = 200
+"""A thorough search gives up on installed packages after this many of their functions, the nearest first."""
 
 _NOT_SEARCHED = frozenset(("raftkit_core", "msgspec", "pydantic", "pydantic_core", *sys.stdlib_module_names))
 _IMPLICIT = ("__init__", "__call__")
@@ -43,8 +46,9 @@ class Search:
         self._is_wanted = is_wanted
         self._is_thorough = is_thorough
         self._owners = list[object](classes)
-        self._own_packages = {_package_of(each.__module__) for kind in self._owners for each in _bases(kind)}
+        self._own_packages = {package_of(each.__module__) for kind in self._owners for each in _bases(kind)}
         self._table_items = 0
+        self._library_functions = 0
         self._uses_any_attribute = False
         self.is_found = False
         self.is_unsure = False
@@ -60,7 +64,7 @@ class Search:
         """An installed package is a library, unless it has one of the classes."""
         file = function.__code__.co_filename
         is_installed = "site-packages" in file or "dist-packages" in file
-        return not is_installed or _package_of(function.__module__) in self._own_packages
+        return not is_installed or package_of(function.__module__) in self._own_packages
 
     def _follow(self, function: object) -> None:
         pending = [function]
@@ -83,11 +87,18 @@ class Search:
             self._owners.append(thing)
             return ()
         if kind is FunctionType:
-            return self._used_by(thing) if is_searched(thing.__module__) else ()
+            return self._used_by(thing) if is_searched(thing.__module__) and self._has_room_for(thing) else ()
         if self._is_thorough and (kind is SimpleNamespace or is_searched(kind.__module__)):
             self._owners.append(thing)
         items = self._items_of(thing) if self._is_thorough else []
         return [kind, *items] if is_searched(kind.__module__) else items
+
+    def _has_room_for(self, function: FunctionType) -> bool:
+        if not self._is_thorough or self.is_of_application(function):
+            return True
+        self._library_functions += 1
+        self.is_unsure |= self._library_functions > LIBRARY_FUNCTIONS
+        return self._library_functions <= LIBRARY_FUNCTIONS
 
     def _wrapped_by(self, thing: Any) -> list[object] | None:
         kind = type(thing)
@@ -95,6 +106,8 @@ class Search:
             return [thing.fget, thing.fset] if self._is_thorough else [thing.fget]
         if issubclass(kind, partial | partialmethod) and self._is_thorough:
             return [thing.func, *thing.args, *thing.keywords.values()]
+        if issubclass(kind, singledispatchmethod) and self._is_thorough:
+            return list(thing.dispatcher.registry.values())
         if issubclass(kind, cached_property | partial):
             return [thing.func]
         if issubclass(kind, MethodType) and self._is_thorough:
@@ -125,7 +138,7 @@ class Search:
         if self.is_of_application(function):
             self.is_unsure |= None in modules or not names.isdisjoint(_OPAQUE)
             self._uses_any_attribute |= not names.isdisjoint(_BY_TEXT)
-            self.is_unsure |= is_lazy or any(type(each) in (dict, list, set) and not each for each in used)
+            self.is_unsure |= is_lazy or any(type(each) in (dict, list) and not each for each in used)
         defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
         return [*used, *modules, *defaults, *vars(function).values()]
 
@@ -147,7 +160,7 @@ class Search:
         for owner in self._owners:
             for base in _bases(owner):
                 space = _attributes_of(base)
-                takes_all = self._uses_any_attribute and _package_of(_module_of(base)) in self._own_packages
+                takes_all = self._uses_any_attribute and package_of(_module_of(base)) in self._own_packages
                 for name in list(space) if takes_all and is_searched(_module_of(base)) else names.intersection(space):
                     if type(found := space[name]) is _LAZY_IMPORT and is_searched(_module_of(base)):
                         self.is_unsure |= self._is_thorough
@@ -157,7 +170,7 @@ class Search:
 
 
 def is_searched(module: object) -> bool:
-    return _package_of(module) not in _NOT_SEARCHED
+    return package_of(module) not in _NOT_SEARCHED
 
 
 def named_by(function: FunctionType) -> list[object]:
@@ -182,6 +195,8 @@ def names_in(code: CodeType) -> Iterator[str]:
 def _imports_in(code: CodeType) -> Iterator[tuple[str, int]]:
     """Yield the module and the number of leading dots of each import statement."""
     for each in codes_in(code):
+        if dis.opmap["IMPORT_NAME"] not in each.co_code[::2]:  # far quicker than reading the instructions
+            continue
         steps = [step for step in dis.get_instructions(each) if step.opname != "EXTENDED_ARG"]
         yield from (
             (step.argval, steps[at - 2].argval) for at, step in enumerate(steps) if step.opname == "IMPORT_NAME"
@@ -219,7 +234,7 @@ def _module_of(owner: Any) -> object:
     return (owner if issubclass(type(owner), type) else type(owner)).__module__
 
 
-def _package_of(module: object) -> str:
+def package_of(module: object) -> str:
     return str(module).partition(".")[0]
 
 

@@ -90,6 +90,7 @@ FULL_IDENTITY = StoreIdentity(
     has_shared_address=True,
     initial_digest="d1" * 32,
     has_snapshot_in="snapshots",
+    python="3.14",
 )
 """An identity in which no field has its default."""
 
