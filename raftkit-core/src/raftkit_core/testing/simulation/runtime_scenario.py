@@ -100,9 +100,10 @@ that.
 
 LASTING_IN_ANY_VOTER = (
     "dead", "mute", "deaf", "cannot_dial", "sends_no_large_frames", "very_lossy", "crash_loop", "wrong_clock",
-    "full_disk", "hung_disk", "stalling_disk", "slow_disk", "hung_machine", "slow_machine",
+    "full_disk", "hung_disk", "stalling_disk", "slow_disk", "hung_machine", "slow_machine", "cannot_be_dialled",
+    "receives_no_large_frames",
 )  # fmt: skip
-LASTING_IN_FOLLOWERS = ("cannot_be_dialled", "receives_no_large_frames", "lossy", "cut_from_the_leader")
+LASTING_IN_FOLLOWERS = ("lossy", "cut_from_the_leader")
 """A node stays leader with these faults, which the manual states as a limit."""
 LASTING_IN_AN_ELECTION = ("election_on_slow_disks", "election_with_a_slow_disk")
 LASTING_BURDENS = ("narrow_links", "slow_followers", "slow_disks", "slow_machines")
