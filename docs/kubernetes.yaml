@@ -1,4 +1,4 @@
-# Three nodes of raftkit, one for each pod. See operate/containers.md: two commands bootstrap the cluster and turn autopilot on.
+# Three nodes of raftkit, one for each pod. See operate/containers.md: one command bootstraps the cluster.
 apiVersion: v1
 kind: Service
 metadata: {name: raftkit} # gives each pod its name
@@ -30,6 +30,9 @@ data:
     [node]
     join = ["https://raftkit:7401"] # the Service's name resolves to the addresses of all pods
     rejoin_after_damage = true
+
+    [bootstrap]
+    autopilot = { voters = 3, admit = ["raftkit-*"] } # the first policy; raftkit autopilot set changes it
 
     [security]
     allowed_hosts = ["raftkit-client.default.svc"] # with your namespace; the certificates name it

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftkit_cli.remote import backups, snapshot_source
+from raftkit_core.admin import backups, snapshot_source
 from raftkit_core.errors import Diverged, NetworkError, Unreachable, WaitTimeout
-from raftkit_core.offline import archive
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.soundness import Vitals
 from raftkit_core.types.space import Space
+from raftkit_core.util import new_files
 
 pytestmark = pytest.mark.slow
 
@@ -286,7 +286,7 @@ def test_a_folder_need_not_support_syncs(raftkit, served, monkeypatch, number):
     def sync_folder(folder):
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(archive, "sync_folder", sync_folder)
+    monkeypatch.setattr(new_files, "sync_folder", sync_folder)
     for _ in range(2):
         save(raftkit, "--keep 1", code=0 if number == errno.EINVAL else 10)
     assert len(names()) == (number == errno.EINVAL)

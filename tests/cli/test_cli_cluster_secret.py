@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkit_cli.invocation.shell_hints import is_about_ca
-from raftkit_cli.node.edited_settings import EditedSettings
+from raftkit_core.admin.member_address import is_about_ca
 from raftkit_core.testing.ports import free_ports
 from raftkit_http.protocol.certificates import CERTIFICATE_HINTS, OTHER_SECRET
 
@@ -108,16 +107,6 @@ def test_a_secret_in_the_settings_leads_to_its_file_and_not_to_insecure(raftkit)
     Path("node.toml").write_text(f'[security]\nsecret = "{SECRET}"\n')
     said = raftkit("config", "check", "node.toml", endpoint=None).stderr
     assert ("secret_file" in said, "insecure" in said, SECRET in said) == (True, False, False)
-
-
-def test_a_reload_says_that_the_former_secret_stays_in_force():
-    edits = EditedSettings(None, Path("secret"))
-    Path("secret").write_text(f" {SECRET}")
-    assert edits.warning() is None
-    Path("secret").write_text(OTHER)
-    assert edits.warning() == "these edited settings need a restart: the cluster's secret"
-    Path("secret").write_text("short")
-    assert "would not start again" in edits.warning()
 
 
 RAFTKIT = (sys.executable, "-m", "raftkit_cli")

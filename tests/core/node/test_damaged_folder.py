@@ -12,7 +12,7 @@ from live_folders import copy_folder
 
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.errors import RaftError
-from raftkit_core.node.open import BOOTSTRAP_MARKER
+from raftkit_core.storage.data_folder import BOOTSTRAP_MARKER
 from raftkit_core.types.kv import ListKeys, Put
 
 pytestmark = pytest.mark.slow

@@ -22,7 +22,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.memory import MemoryNetworkFactory
-from raftkit_core.node.open import BOOTSTRAP_MARKER
+from raftkit_core.storage.data_folder import BOOTSTRAP_MARKER
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.testing.virtual_time import VirtualClock

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkit_core.errors import StorageCorrupt, StorageError
-from raftkit_core.offline.archive import BackupFile, BackupHeader, BackupWriter, NewFile
+from raftkit_core.offline.archive import BackupFile, BackupHeader, BackupWriter
 from raftkit_core.storage.interface import LogState
 from raftkit_core.types.entry import BLANK, NORMAL, Entry
 from raftkit_core.types.identity import StoreIdentity
@@ -17,6 +17,7 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId, Vote
+from raftkit_core.util.new_files import NewFile
 
 GOLDEN = Path(__file__).parents[2] / "released/golden" / "raftkit-backup-1.hex"
 SNAPSHOT = b"raftkit-snapshot/1 and so on"

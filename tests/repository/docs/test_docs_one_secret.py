@@ -1,9 +1,10 @@
-"""The pages' clusters with one secret, on machines in network namespaces: the guide to embedding, and Compose."""
+"""The pages' clusters with one secret, on machines in network namespaces: Ship a program, and Compose."""
 
 import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -27,20 +28,20 @@ def shell_blocks(page, title):
 
 
 class Embedded:
-    """Machine n4 is the spare one. Each has a folder with the program and the secret, and nothing else."""
+    """Each machine has a folder with the program and the secret, and nothing else."""
 
     def __init__(self, network, folder, stack):
         self.network, self.folder, self.stack, self.running = network, folder, stack, {}
-        _, make_secret, self.starting, self.status, self.rejoin = shell_blocks("guides/embedding.md", "Three machines")
+        make_secret, self.alone = shell_blocks("guides/ship.md", "One machine")
+        (self.with_all,) = shell_blocks("guides/ship.md", "Three machines")
         self.environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         subprocess.run(["bash", "-ec", make_secret], cwd=folder, check=True)
+        (folder / "maintain.py").write_text(saved_files()["maintain.py"])
         for machine in network.names:
             (folder / machine).mkdir()
-            program = saved_files()["service.py"]
-            program = program.replace("10.0.0.3", "10.0.0.4") if machine == "n4" else program
-            (folder / machine / "service.py").write_text(self.here(program))
-            (folder / machine / "inventory.py").write_text(saved_files()["inventory.py"])
-            (folder / machine / "cluster.secret").write_text((folder / "cluster.secret").read_text())
+            for name in "service.py", "inventory.py":
+                (folder / machine / name).write_text(saved_files()[name])
+            shutil.copy(folder / "cluster.secret", folder / machine)
 
     def here(self, text):
         def address(found):
@@ -49,8 +50,8 @@ class Embedded:
 
         return re.sub(r"10\.0\.0\.(\d)", address, text)
 
-    def start(self, machine, node_id):
-        script = self.starting.replace("python service.py n1", f"exec python service.py {node_id}")
+    def start(self, machine, line=None):
+        script = self.here(line or self.with_all).replace("python service.py n1", f"exec python service.py {machine}")
         with (self.folder / f"{machine}.log").open("a") as log:
             command = [*self.network.inside(machine), "bash", "-ec", script]
             node = subprocess.Popen(command, cwd=self.folder / machine, env=self.environment, stdout=log, stderr=log)
@@ -62,11 +63,19 @@ class Embedded:
         self.running.pop(machine).wait()
 
     def type(self, text):
-        script = self.starting.splitlines()[0] + "\n" + self.here(text)
-        command = [*self.network.inside(), "bash", "-ec", script]
+        command = [*self.network.inside(), "bash", "-ec", self.here(text)]
         done = subprocess.run(command, cwd=self.folder, env=self.environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
+
+    def status(self):
+        line = "raftkit -e https://10.0.0.1:7401 --secret-file cluster.secret status --json || true"
+        return json.loads(self.type(line)).get("data") or {}
+
+    def until_all_vote(self):
+        line = "raftkit -e https://10.0.0.1:7401 --secret-file cluster.secret autopilot show --wait 2m --node"
+        for name in NODES:
+            self.type(f"{line} {name}")
 
     def log(self, machine):
         return (self.folder / f"{machine}.log").read_text()
@@ -80,34 +89,41 @@ class Embedded:
 
 
 @pytest.mark.parametrize("family", [4, 6])
-def test_the_embedded_nodes_hide_a_killed_leader_and_replace_a_machine(family, tmp_path):
+def test_a_shipped_program_grows_hides_a_killed_leader_replaces_a_machine_and_saves_a_backup(family, tmp_path):
     if reason := containers.why_not():
         pytest.skip(reason)
-    with Namespaces([*NODES, "n4"], drops=False) as network, ExitStack() as stack:
+    with Namespaces(NODES, drops=False) as network, ExitStack() as stack:
         network.use_families(family)
         site = Embedded(network, tmp_path, stack)
-        for name in NODES:
-            site.start(name, name)
+        site.start("n1", site.alone)
         site.count_on()
-        leader = json.loads(site.type(site.status.strip() + " --json"))["data"]["leader"]
+        site.kill("n1")
+        for name in NODES:
+            site.start(name)
+        site.count_on()
+        site.until_all_vote()
+
+        leader = site.status()["leader"]
         before = {name: len(site.log(name)) for name in NODES if name != leader}
         site.kill(leader)
         site.count_on()
         for name, start in before.items():
             assert not re.search(r"(?m)^(unknown|not_applied): ", site.log(name)[start:])
-        site.start(leader, leader)
+        site.start(leader)
         site.count_on()
 
         site.kill("n3")
-        site.start("n4", "n3")
-        until(lambda: site.log("n4"), "the errors of the empty node")
-        site.type(site.rejoin)
+        shutil.rmtree(tmp_path / "n3/data")
+        site.start("n3")
         site.count_on()
+        site.until_all_vote()
+        assert "n1 may be stopped" in site.type(*shell_blocks("guides/ship.md", "Health and backups"))
+        assert (tmp_path / "state.snapshot").stat().st_size
         site.kill("n1")  # so the new machine must vote
         site.count_on()
         counts = [count for machine in network.names for count in site.counts(machine)]
     assert len(set(counts)) == len(counts)
-    assert max(counts) - len(counts) <= 3, "only a killed program may have added a bolt without saying so"
+    assert max(counts) - len(counts) <= 4, "only a killed program may have added a bolt without saying so"
 
 
 def test_the_containers_of_the_compose_file_form_a_cluster(tmp_path):

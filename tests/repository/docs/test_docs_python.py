@@ -4,7 +4,7 @@ Each runs in a process and folder of its own, and fixed ports are replaced by fr
 reader to save is available to all blocks. A block with tests runs under pytest. A block that takes a node's name runs
 as three processes. A block that has a client but no node runs against a node that the test starts. A block that cannot
 run here says so, and why, in the line above it: ``*Not run by the tests: …*``. ``tests/suites/frameworks`` runs those
-of ``guides/web-frameworks.md``.
+of ``guides/web-frameworks.md``, and ``test_docs_one_secret.py`` those of ``guides/ship.md``.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def blocks(language: str) -> list[tuple[str, str]]:
     """``(page:line, text)`` of every fenced block in ``language``."""
     found = []
     for page in pages():
-        text = page.read_text() if page.name != "web-frameworks.md" else ""
+        text = page.read_text() if page.name not in ("web-frameworks.md", "ship.md") else ""
         for match in FENCE.finditer(text):
             if match["language"] == language and not NOT_RUN.search(paragraph_before(match)):
                 line = text.count("\n", 0, match.start()) + 1

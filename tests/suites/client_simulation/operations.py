@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftkit_cli.remote.backups import Backup
+from raftkit_core.admin.backups import Backup
 from raftkit_core.offline import recover as recovery
 from raftkit_core.offline.machine import standing_of
 from raftkit_core.offline.seed import inspect, seed_cluster

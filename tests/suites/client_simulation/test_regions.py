@@ -12,9 +12,9 @@ import pytest
 import trustme
 from simulated_machine import simulated_machine
 
-from raftkit_cli.remote.cluster_status import collect_status
 from raftkit_cli.remote.doctor import examine_links
 from raftkit_core import Config, Node, open_raft
+from raftkit_core.admin.collect import collect_status
 from raftkit_core.errors import LeaseNotFound, RaftError, StorageError
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage, SimSnapshotStorage
 from raftkit_core.testing.virtual_time import OWNER

@@ -187,7 +187,6 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
     for name in PODS[1:]:
         start(name)
     client("cluster", "init", "--discover", "https://raftkit:7401", "--expect", "3")
-    client("autopilot", "set", "--voters", "3", "--admit", "raftkit-*")
     for name in PODS:
         until_ready(name)
     for number, name in enumerate(reversed(PODS)):

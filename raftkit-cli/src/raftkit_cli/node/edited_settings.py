@@ -9,16 +9,14 @@ from typing import Any
 
 from raftkit_core.config_file import load_node_file
 from raftkit_core.errors import ConfigError
-from raftkit_core.util.cluster_secrets import read_secrets
 from raftkit_core.util.text_files import read_text
 
 _UNREADABLE = (ConfigError, OSError, ValueError)
 
 
 class EditedSettings:
-    def __init__(self, path: Path | None, secret_file: Path | None = None) -> None:
+    def __init__(self, path: Path | None) -> None:
         self._path = _rereadable(path)
-        self._secret_file = _rereadable(secret_file)
         self._at_start: dict[str, Any] = {}
         with suppress(*_UNREADABLE):
             self._at_start = self._values()
@@ -33,10 +31,7 @@ class EditedSettings:
         return f"these edited settings need a restart: {', '.join(edited)}" if edited else None
 
     def _values(self) -> dict[str, Any]:
-        values = {} if self._path is None else _values_in(self._path)
-        if self._secret_file is not None:
-            values["the cluster's secret"] = read_secrets(self._secret_file, "secret_file")
-        return values
+        return {} if self._path is None else _values_in(self._path)
 
 
 def _rereadable(path: Path | None) -> Path | None:

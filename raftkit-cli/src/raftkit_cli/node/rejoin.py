@@ -36,7 +36,7 @@ def replace_data(invocation: Invocation, settings: NodeSettings, *, dry_run: boo
             out.note(f"{node_id} runs: it will transfer its leadership if it leads, and restart")
         invocation.confirm(f"Replace the data of {node_id}?")
         plan, state = run(confirm_and_carry_out(settings, endpoints, invocation.timeout_s, out.warn))
-    by_itself = plan.is_autopilot_on and bool(settings.join)
+    by_itself = plan.is_autopilot_on and settings.announces
     next_step = (
         f"raftkit autopilot show --wait 2m --node {node_id}" if by_itself else f"raftkit member rejoin {node_id}"
     )

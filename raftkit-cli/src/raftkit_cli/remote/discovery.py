@@ -7,8 +7,9 @@ import time
 from collections.abc import Callable, Sequence
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.shell_hints import for_shell, is_about_ca
+from raftkit_cli.invocation.shell_hints import for_shell
 from raftkit_core.admin.client import ClusterClient
+from raftkit_core.admin.member_address import is_about_ca
 from raftkit_core.errors import ConfigError, RaftError
 from raftkit_core.types.autopilot import DiscoveredNode
 from raftkit_core.types.membership import Node

@@ -42,11 +42,11 @@ from raftkit_core.errors import (
     PreconditionFailed,
     RequestTooLarge,
 )
-from raftkit_core.offline.archive import rename_without_overwriting, sync_backup_folder
 from raftkit_core.offline.store import Progress
 from raftkit_core.types.keys import KeyRecord, Range
 from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KeyValue, Put
 from raftkit_core.util.durable_files import sync_file
+from raftkit_core.util.new_files import rename_without_overwriting, sync_backup_folder
 
 WRITERS = 256
 """The number of concurrent requests of an import. Each key that expires needs one of its own."""

@@ -11,20 +11,16 @@ durable, so an incomplete backup never has the final name.
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import hashlib
-import os
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from types import TracebackType
-from typing import IO, Literal
+from typing import Literal
 
 import msgspec
 
-from raftkit_core.errors import StorageCorrupt, StorageError
+from raftkit_core.errors import StorageCorrupt
 from raftkit_core.storage.interface import LogState
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
@@ -32,7 +28,7 @@ from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.log_id import next_index
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.compression import compressor_of
-from raftkit_core.util.durable_files import open_file, sync_file, sync_folder
+from raftkit_core.util.new_files import NewFile, translated
 from raftkit_core.util.shell_words import shell_word
 
 BACKUP_MAGIC = b"raftkit-backup/1\n"
@@ -60,94 +56,6 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     def entries(self) -> int:
         last = self.state.last_log_id
         return 0 if last is None else last.index + 1 - next_index(self.state.last_purged)
-
-
-def rename_without_overwriting(source: Path, target: Path) -> None:
-    """Raises: FileExistsError, OSError."""
-    try:
-        os.link(source, target)
-        source.unlink()
-    except OSError as error:
-        if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK):
-            raise
-        # The disk has no hard links, like many removable ones: create the name, then replace that empty file.
-        os.close(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-        source.replace(target)
-
-
-def sync_backup_folder(folder: Path) -> None:
-    """As ``sync_folder``, but accept a file system that cannot sync a folder, as some network shares cannot."""
-    try:
-        sync_folder(folder)
-    except OSError as error:
-        if error.errno != errno.EINVAL:
-            raise
-
-
-class NewFile:
-    """A file that gets its name only when it is complete and durable. Never overwrites another file."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._scratch = path.with_name(f".{path.name}.{os.getpid()}.tmp")
-        self._handle: IO[bytes] | None = None
-        self._digest = hashlib.sha256()
-        self.size_bytes = 0
-
-    def __enter__(self) -> NewFile:
-        if self.path.exists():
-            raise StorageError(
-                f"{self.path} exists already: nothing is overwritten",
-                subject="file",
-                verb="write",
-                hint="name another file, or move that one away",
-            )
-        with translated(self.path, "write"):
-            descriptor = open_file(self._scratch, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-            self._handle = os.fdopen(descriptor, "wb")
-        return self
-
-    def write(self, data: bytes) -> None:
-        assert self._handle is not None, "write only inside the with block"
-        with translated(self.path, "write"):
-            self._handle.write(data)
-        self._digest.update(data)
-        self.size_bytes += len(data)
-
-    @property
-    def sha256(self) -> str:
-        """Digest of the bytes written so far."""
-        return self._digest.hexdigest()
-
-    def running_digest(self) -> bytes:
-        return self._digest.digest()
-
-    def written(self) -> Path:
-        """The temporary file with all bytes so far, for checking it before :meth:`finish`."""
-        assert self._handle is not None, "only inside the with block"
-        with translated(self.path, "write"):
-            self._handle.flush()
-        return self._scratch
-
-    def finish(self) -> None:
-        """Make the file durable, then give it its name."""
-        assert self._handle is not None, "finish only inside the with block"
-        with translated(self.path, "write"):
-            self._handle.flush()
-            sync_file(self._handle.fileno())
-            self._handle.close()
-            rename_without_overwriting(self._scratch, self.path)
-            sync_backup_folder(self.path.parent)
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._handle is not None and not self._handle.closed:
-            # On a full disk closing fails too, and the temporary file must still be deleted.
-            with contextlib.suppress(OSError):
-                self._handle.close()
-        with contextlib.suppress(FileNotFoundError):
-            self._scratch.unlink()
 
 
 class BackupWriter:
@@ -284,17 +192,3 @@ def _damaged(
     path: Path, what: str, *, hint: str = "take another backup; nothing of this one was used"
 ) -> StorageCorrupt:
     return StorageCorrupt(f"{path}: {what}", subject="backup", verb="read", hint=hint)
-
-
-@contextlib.contextmanager
-def translated(path: Path, verb: str) -> Iterator[None]:
-    """Turn an OSError into a StorageError."""
-    try:
-        yield
-    except OSError as error:
-        raise StorageError(
-            f"cannot {verb} {path}: {error.strerror or error}",
-            subject="file",
-            verb=verb,
-            hint="check the path, its permissions and the space on its disk",
-        ) from error

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
-from raftkit_core.offline.archive import BackupFile, BackupHeader, BackupWriter, NewFile
+from raftkit_core.offline.archive import BackupFile, BackupHeader, BackupWriter
 from raftkit_core.offline.store import (
     OfflineStore,
     Progress,
@@ -37,6 +37,7 @@ from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import index_of, next_index
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.new_files import NewFile
 
 UNFINISHED = "not finished: "
 MOVED = "migrated to "

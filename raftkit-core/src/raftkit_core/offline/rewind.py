@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftkit_core.errors import ConfigError, IdentityError, ReplayDiffers
-from raftkit_core.offline.archive import BackupFile, NewFile
+from raftkit_core.offline.archive import BackupFile
 from raftkit_core.offline.seed import inspect, pieces
 from raftkit_core.offline.store import Progress, ProgressListener, no_progress
 from raftkit_core.runtime.log_writer import LogWriter
@@ -27,6 +27,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint
+from raftkit_core.util.new_files import NewFile
 
 
 async def rewind(

@@ -30,6 +30,7 @@ from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import PROTOCOL_MAX, PROTOCOL_MIN, NodeId, RequestId
 from raftkit_core.types.levels import CodeLevels
 from raftkit_core.types.log_id import JUMP_MIN, LogId, index_of
+from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -107,6 +108,8 @@ class PeerService:
         """Set by :meth:`attach`."""
         self.other_clusters: OtherClusters
         """Set by :meth:`attach`."""
+        self.first_members: Mapping[NodeId, Node] = {}
+        """The members of the cluster that this node is bootstrapping. A hello then makes them take its id."""
         self.refused_snapshot: str | None = None
         """The reason why the last snapshot that a leader offered could not be stored; None if it could."""
         # The services set these handlers before the transport serves this node.
@@ -143,7 +146,7 @@ class PeerService:
 
     def local_hello(self, target: NodeId) -> HelloRequest:
         me = self._identity.current
-        node = None if self._core is None else self._core.engine.effective.nodes.get(target)
+        node = None if self._core is None else (self._core.engine.effective.nodes or self.first_members).get(target)
         return HelloRequest(
             me.cluster,
             me.cluster_id,

@@ -192,9 +192,10 @@ class Admission:
                 f" to take it back: raftkit member add {node_id} {shell_word(node.peer)}"
             )
         if policy is None:
-            return OFF
-        if not policy.admits(node_id):
-            return f"{node_id} matches no pattern of admit ({', '.join(policy.admit) or 'there is none'})"
+            return self._store.held or OFF
+        if not policy.admits(node_id) and node_id not in self._store.listed:
+            unlisted = "is not in the leader's initial_cluster, and " if self._store.listed else ""
+            return f"{node_id} {unlisted}matches no pattern of admit ({', '.join(policy.admit) or 'there is none'})"
         return None
 
     def _member_refusal(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from raftkit_core.requests.store_identity import Identity
 from raftkit_core.runtime.views import LoopView
@@ -22,11 +22,20 @@ class PolicyStore:
         """Number of this node's writes that wait for their result."""
         self._written = (0, -1)
         """The period as leader, and the end of the log when the last write here ended."""
+        self.listed: Collection[NodeId] = ()
+        """The ids that this node admits whatever the policy says: its ``initial_cluster``."""
+        self.held: str | None = None
+        """Why autopilot is off while this node leads, whatever the log says."""
 
     @property
     def policy(self) -> AutopilotPolicy | None:
         """The policy in force; None while autopilot is off."""
-        return self._core.worker.system.autopilot.policy_of(self._identity.current.cluster_id)
+        return None if self.held else self._core.worker.system.autopilot.policy_of(self._identity.current.cluster_id)
+
+    @property
+    def is_unset(self) -> bool:
+        """Whether autopilot was never turned on or off in this cluster. A restored or recovered one is new."""
+        return self._core.worker.system.autopilot.cluster_id != self._identity.current.cluster_id
 
     @property
     def was_ever_on(self) -> bool:

@@ -85,6 +85,7 @@ class Bootstrap:
             except StorageError as error:
                 self._core.fail(error)
                 raise
+            await self._claim(bound)
         try:
             await self._core.ask(MEMBERSHIP_TIMEOUT, self._core.event(self._begin_cluster), membership, levels)
         except NotAllowed:
@@ -94,6 +95,14 @@ class Bootstrap:
         with after_first_step():
             waiting = self._wait(MEMBERSHIP_TIMEOUT)
             await waiting.metrics(lambda m: m.flushed is not None, "the first entry to be durable")
+
+    async def _claim(self, members: Mapping[NodeId, Node]) -> None:
+        """Let every member take the cluster's id. Each takes only one, so lists that overlap never both succeed."""
+        self._service.first_members = members
+        try:
+            await asyncio.gather(*(self._ask_hello(name, node) for name, node in members.items() if name != self._id))
+        except IdentityError as error:
+            raise NotAllowed(error.message, hint="stop all, empty their folders, and give them one list") from error
 
     async def _listen(self, own: Node) -> None:
         """A lone node asks nobody, so only a call of its former cluster can show that it has lost its data. Tests and

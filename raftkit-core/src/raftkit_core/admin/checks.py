@@ -1,16 +1,45 @@
-"""Finds dangers that leave a cluster healthy today, for the warnings of ``raftkit health``."""
+"""``admin.health``, which ``raftkit health`` calls too."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from functools import partial
 
-from raftkit_core.admin.client import ClusterClient
-from raftkit_core.admin.health import ClusterStatus, class_warnings
-from raftkit_core.errors import RaftError
+from raftkit_core.admin.collect import PER_NODE_S, collect_status
+from raftkit_core.admin.health import ClusterStatus, Health, class_warnings, verdict, why_not_stop
+from raftkit_core.admin.member_address import Nodes
+from raftkit_core.errors import NotFound, RaftError
 from raftkit_core.util.groups import advice_for
 
 
-async def find_dangers(client: ClusterClient, cluster: ClusterStatus, timeout_s: float) -> list[str]:
+async def check_health(
+    client: Nodes, endpoints: Sequence[str], can_stop: str | None = None, per_node_s: float = PER_NODE_S
+) -> Health:
+    """See ``ClusterAdmin.health``."""
+    collect = partial(collect_status, client, per_node_s=per_node_s, endpoints=endpoints)
+    cluster = await collect()
+    if can_stop is None:
+        state, sentence = verdict(cluster)
+        warnings = await _dangers(client, cluster, per_node_s)
+        return Health(state == "healthy", state, f"{state}: {sentence}", warnings, cluster)
+    if cluster.members and all(member.id != can_stop for member in cluster.members):
+        raise NotFound(f"{can_stop} is not a member", hint="raftkit member list", reason="unknown_node")
+    # A disk that has just begun to hang is not a flaw yet. So the others must also apply what is committed now.
+    committed = max(node.committed or 0 for node in cluster.reachable)
+    end = asyncio.get_running_loop().time() + per_node_s
+    while why_not_stop(cluster, can_stop) is None and why_not_stop(cluster, can_stop, committed) is not None:
+        if asyncio.get_running_loop().time() > end:
+            break
+        await asyncio.sleep(0.1)
+        cluster = await collect()
+    state, sentence = verdict(cluster)
+    reason = sentence if state in ("not initialized", "split") else why_not_stop(cluster, can_stop, committed)
+    message = f"{can_stop} may be stopped" if reason is None else f"{can_stop} must not be stopped now: {reason}"
+    return Health(reason is None, state, message, [], cluster)
+
+
+async def _dangers(client: Nodes, cluster: ClusterStatus, timeout_s: float) -> list[str]:
     """Return a sentence for each certificate and token that expires soon or has expired, for tokens that differ
     between nodes, for the troubles of a replicated class, and for each refused node that may be a missing voter."""
     found = [f"{node.id}'s {each}: renew it" for node in cluster.reachable for each in node.expiring_certificates]
@@ -30,7 +59,7 @@ def _unasked(cluster: ClusterStatus) -> list[str]:
     return [node_id for node_id in cluster.errors if node_id in cluster.refusing]
 
 
-async def _missing_voters(client: ClusterClient, cluster: ClusterStatus, timeout_s: float) -> list[str]:
+async def _missing_voters(client: Nodes, cluster: ClusterStatus, timeout_s: float) -> list[str]:
     autopilot, voters = cluster.autopilot, sum(member.voter for member in cluster.members)
     if cluster.leader is None:
         return []

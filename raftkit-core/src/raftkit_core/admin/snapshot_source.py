@@ -6,10 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 
-from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.remote.member_address import MemberAddress
+from raftkit_core.admin.member_address import MemberAddress
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.errors import Unreachable, WaitTimeout
+from raftkit_core.errors import NoSpace, NotFound, StorageError, Unreachable, WaitTimeout
 
 SNAPSHOT_POLL_SECONDS = 0.1
 TRIES = 24
@@ -77,7 +76,7 @@ class Source:
         goal = self.status.applied
         now = asyncio.get_running_loop().time
         if goal is None:
-            raise CliError("NOT_FOUND", f"{self.status.id} has applied nothing yet", hint="raftkit status")
+            raise NotFound(f"{self.status.id} has applied nothing yet", hint="raftkit status")
         self._deadline = now() + wait_s
         asked_at = None
         failures = self.status.snapshot_failures
@@ -86,10 +85,12 @@ class Source:
                 self._check_space()
             if self.status.snapshot_failures > failures and self.status.snapshot_error is not None:
                 message = f"{self.status.id} cannot build a snapshot: {self.status.snapshot_error}"
-                raise CliError("STORAGE", message, hint="fix the cause; the node keeps running, and tries again")
+                raise StorageError(
+                    message, subject="snapshot", hint="fix the cause; the node keeps running, and tries again"
+                )
             if now() >= self._deadline:
                 message = f"{self.status.id} wrote no snapshot within {wait_s:.3g} s"
-                raise CliError("TIMEOUT", message, hint="raftkit status")
+                raise WaitTimeout(message, hint="raftkit status", outcome="not_applied", reason="no_snapshot")
             if asked_at is None or (self._is_balanced and now() - asked_at > TRIGGER_SECONDS):
                 for _ in range(len(self.status.members) if self._is_balanced else 1):
                     async with self._member.client() as client:
@@ -100,4 +101,4 @@ class Source:
     def _check_space(self) -> None:
         space = self.status.space
         if space.needed_bytes and space.free_bytes is not None and space.free_bytes < (space.state_bytes or 0):
-            raise CliError("NO_SPACE", f"{self.status.id} {space.describe_disk()}", hint="name another: --node ID")
+            raise NoSpace(f"{self.status.id} {space.describe_disk()}", hint="save on another node")

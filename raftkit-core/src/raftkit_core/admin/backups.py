@@ -6,27 +6,40 @@ It needs only the nodes' statuses.
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
-from raftkit_cli.invocation.endpoints import resolve
-from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.invocation.options import Invocation
-from raftkit_cli.invocation.shell_hints import is_about_ca
-from raftkit_cli.remote.client import anonymous_clients
-from raftkit_cli.remote.cluster_status import PER_NODE_S, collect_status, find_outsiders
-from raftkit_cli.remote.member_address import Anonymous, MemberAddress
-from raftkit_cli.remote.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
-from raftkit_core.admin.client import ClusterClient
+from raftkit_core.admin.collect import PER_NODE_S, collect_status, find_outsiders
 from raftkit_core.admin.health import ClusterStatus, split_sentence
+from raftkit_core.admin.member_address import Anonymous, MemberAddress, Nodes, is_about_ca
+from raftkit_core.admin.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.errors import AccessDenied, Diverged, NotFound, RaftError, StorageError, Unreachable
-from raftkit_core.offline.seed import SavedSnapshot, SnapshotCheck
+from raftkit_core.errors import (
+    AccessDenied,
+    Diverged,
+    IdentityError,
+    NotFound,
+    QuorumNotEnough,
+    RaftError,
+    StorageError,
+    Unreachable,
+    WaitTimeout,
+)
+from raftkit_core.storage.snapshot_format import SavedSnapshot, SnapshotCheck
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import index_of
+from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.loop_thread import start_in_thread
+from raftkit_core.util.new_files import NewFile
+from raftkit_core.util.timeouts import checked_timeout
+
+log = logging.getLogger("raftkit")
 
 CATCH_UP_SECONDS = 5.0
 """Seconds to wait for a node to apply the leader's last entry, before the leader is looked up again. A new leader may
@@ -52,7 +65,7 @@ class Backup:
     """One run of ``snapshot save``. ``endpoints`` are the addresses that the user gave, and ``node`` the member that
     the user chose. If the backup ``displaces`` older ones, it first waits for the next comparison of the states."""
 
-    client: ClusterClient
+    client: Nodes
     endpoints: Sequence[str]
     wait_s: float
     timeout_s: float
@@ -64,11 +77,6 @@ class Backup:
     is_final: bool = False
     """Set this once bytes have gone where they cannot be taken back. No other node is then tried."""
 
-    @classmethod
-    def of(cls, invocation: Invocation, client: ClusterClient, wait_s: float, **choices: Any) -> Backup:
-        endpoints, anonymous = resolve(invocation).endpoints, anonymous_clients(invocation)
-        return cls(client, endpoints, wait_s, invocation.timeout_s, invocation.out.warn, anonymous, **choices)
-
     async def take[T](self, store: Callable[[Source], Awaitable[T]]) -> T:
         """Call ``store`` with each node that has a fitting snapshot, until it succeeds. It must use :meth:`download`.
 
@@ -76,16 +84,18 @@ class Backup:
         """
         cluster = await (self._look() if self.is_stale else self._look_until_led())
         if others := await find_outsiders(self.client, cluster.asked, self.endpoints):
-            hint = "correct the endpoints, or name one node of the cluster to save: -e URL"
-            raise CliError("SPLIT", f"nothing was saved: {split_sentence(cluster.asked, others)}", hint=hint)
+            hint = "correct the endpoints, or keep only one node of the cluster to save"
+            raise IdentityError(
+                f"nothing was saved: {split_sentence(cluster.asked, others)}", hint=hint, reason="split"
+            )
         candidates = self._candidates(cluster)
         deadline = _now() + self.wait_s
-        errors: dict[str, RaftError | CliError] = {}
+        errors: dict[str, RaftError] = {}
 
         async def prepare(node: str) -> Source | None:
             try:
                 return await self._prepare(cluster, node, deadline)
-            except (RaftError, CliError) as error:
+            except RaftError as error:
                 errors[node] = error
                 return None
 
@@ -94,7 +104,7 @@ class Backup:
             async for source in sources:
                 try:
                     result = await store(source)
-                except (RaftError, CliError) as error:
+                except RaftError as error:
                     if self.is_final or (isinstance(error, StorageError) and error.subject == "file"):
                         raise
                     errors[source.status.id] = error
@@ -115,7 +125,7 @@ class Backup:
             async for chunk in chunks:
                 check.feed(chunk)
                 if held:
-                    write(held)
+                    await start_in_thread(write, held)  # the caller's loop may be that of a node
                 held = chunk
         saved = check.finish()
         status = source.status
@@ -130,11 +140,11 @@ class Backup:
         is_older = index_of(saved.meta.last_log_id) < (status.snapshot or 0)
         if is_foreign or is_older or saved.header.cluster_id != status.cluster_id:
             message = f"the snapshot that arrived is not the one that {status.id} has written"
-            raise CliError("CHECK_FAILED", message, hint="give every node a client address of its own")
-        write(held)
+            raise IdentityError(message, hint="give every node a client address of its own", reason="other_snapshot")
+        await start_in_thread(write, held)
         return Taken(status, saved, alarm)
 
-    def _report(self, errors: dict[str, RaftError | CliError]) -> None:
+    def _report(self, errors: dict[str, RaftError]) -> None:
         for node, error in errors.items():
             self.warn(f"{node} gave no backup: {error.message}")
 
@@ -158,14 +168,14 @@ class Backup:
         )
 
     def _alarm_about(self, cluster: ClusterStatus, status: NodeStatus) -> Divergence | None:
-        """Return the alarm about the node of ``status``, if there is one. Raises: CliError if a majority has found its
+        """Return the alarm about the node of ``status``, if there is one. Raises: Diverged if a majority has found its
         state wrong, unless the user insists on that state."""
         node = status.id
         cluster.answers[node] = cluster.answers.get(node) or status
         alarm = next((each for each in cluster.diverged if each.node == node), None)
         if _is_wrong(cluster, node) and not self._insists_on(node):
             hint = f"reach another node; to inspect this state: {_inspection(node)}"
-            raise CliError("DIVERGED", str(alarm), hint=hint)
+            raise Diverged(str(alarm), hint=hint)
         return alarm
 
     def _insists_on(self, node: str) -> bool:
@@ -190,7 +200,7 @@ class Backup:
         except Diverged as error:
             if source.is_outvoted or not self._insists_on(node):
                 hint = f'to inspect this state, run {node} with on_divergence = "alarm", then: {_inspection(node)}'
-                raise CliError("DIVERGED", f"{node} withholds its state: {error.message}", hint=hint) from None
+                raise Diverged(f"{node} withholds its state: {error.message}", hint=hint) from None
             source.is_outvoted = True
             await self._check_gives_state(source)
 
@@ -238,11 +248,11 @@ class Backup:
     async def locate(self, cluster: ClusterStatus, node: str) -> Source:
         """Find ``node`` at its advertised address or at one of ``endpoints``, such as the end of a tunnel.
 
-        Raises: CliError if it is not a member; the error of its advertised address if it is at none of them.
+        Raises: NotFound if it is not a member; the error of its advertised address if it is at none of them.
         """
         advertised = [member.node.client_address for member in cluster.members if member.id == node]
         if not advertised and node != cluster.asked.id:
-            raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
+            raise NotFound(f"{node} is not a member", hint="raftkit member list", reason="unknown_node")
         errors: dict[str, RaftError] = {}
 
         async def ask(address: str, anonymous: Anonymous | None = None) -> Source | None:
@@ -263,9 +273,34 @@ class Backup:
         if errors[addresses[0]].reason == "no_tls" and (plain := await ask(addresses[0], self.anonymous)):
             return plain
         if isinstance(failure := errors[addresses[0]], Unreachable) and not is_about_ca(failure.hint):
-            message, hint = f"{node} is out of reach: {failure.message}", f"start {node}, or give its address: -e URL"
+            message, hint = (
+                f"{node} is out of reach: {failure.message}",
+                f"start {node}, or add its address to the endpoints",
+            )
             raise Unreachable(message, hint=hint, outcome="not_applied")
         raise failure
+
+
+async def save_backup(
+    client: Nodes, endpoints: Sequence[str], file: str | os.PathLike[str], timeout: float, node: str | None = None
+) -> SnapshotMeta:
+    """See ``ClusterAdmin.backup``."""
+    seconds = checked_timeout(timeout, 600.0)
+    backup = Backup(client, endpoints, seconds, min(seconds, CATCH_UP_SECONDS), log.warning, node=node)
+
+    async def store(source: Source) -> SnapshotMeta:
+        with NewFile(Path(file)) as new:
+            taken = await backup.download(source, new.write)
+            if taken.alarm is not None:
+                raise Diverged(f"nothing was saved: {taken.alarm}", hint="raftkit snapshot save takes it anyway")
+            await start_in_thread(new.finish)
+        return taken.saved.meta
+
+    try:
+        async with asyncio.timeout(seconds):
+            return await backup.take(store)
+    except TimeoutError:
+        raise WaitTimeout(f"the backup was not saved within {seconds:g} s", hint="give it more time") from None
 
 
 async def _staggered[T](
@@ -274,14 +309,14 @@ async def _staggered[T](
     """Yield the results of ``jobs`` that are not None, as they come. The next job starts when one has ended, or after
     ``patience_s``. Closing the generator cancels those that still run."""
     waiting = list(jobs)
-    running: set[asyncio.Task[T | None]] = set()
+    running: list[asyncio.Task[T | None]] = []
     try:
         while waiting or running:
             if waiting:
-                running.add(asyncio.create_task(waiting.pop(0)()))
+                running.append(asyncio.Task(waiting.pop(0)()))
             timeout = patience_s if waiting else None
-            done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
+            await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            for task in [each for each in running if each.done()]:
                 running.remove(task)
                 if (result := task.result()) is not None:
                     yield result
@@ -299,8 +334,8 @@ def _inspection(node: str) -> str:
     return f"raftkit snapshot save FILE --stale --node {node}"
 
 
-def _outdated(problem: str) -> CliError:
-    return CliError("NO_QUORUM", f"nothing was saved, because it might be outdated: {problem}", hint=STALE_HINT)
+def _outdated(problem: str) -> RaftError:
+    return QuorumNotEnough(f"nothing was saved, because it might be outdated: {problem}", hint=STALE_HINT)
 
 
 def _now() -> float:

@@ -1,0 +1,118 @@
+"""Writes files that get their name only when they are complete, such as backups."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from types import TracebackType
+from typing import IO
+
+from raftkit_core.errors import StorageError
+from raftkit_core.util.durable_files import sync_file, sync_folder
+
+
+def rename_without_overwriting(source: Path, target: Path) -> None:
+    """Raises: FileExistsError, OSError."""
+    try:
+        os.link(source, target)
+        source.unlink()
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK):
+            raise
+        # The disk has no hard links, like many removable ones: create the name, then replace that empty file.
+        os.close(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        source.replace(target)
+
+
+def sync_backup_folder(folder: Path) -> None:
+    """As ``sync_folder``, but accept a file system that cannot sync a folder, as some network shares cannot."""
+    try:
+        sync_folder(folder)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+
+
+class NewFile:
+    """A file that gets its name only when it is complete and durable. Never overwrites another file."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._scratch: Path
+        self._handle: IO[bytes] | None = None
+        self._digest = hashlib.sha256()
+        self.size_bytes = 0
+
+    def __enter__(self) -> NewFile:
+        if self.path.exists():
+            raise StorageError(
+                f"{self.path} exists already: nothing is overwritten",
+                subject="file",
+                verb="write",
+                hint="name another file, or move that one away",
+            )
+        with translated(self.path, "write"):
+            descriptor, name = tempfile.mkstemp(".tmp", f".{self.path.name}.", self.path.parent)
+            self._handle, self._scratch = os.fdopen(descriptor, "wb"), Path(name)
+        return self
+
+    def write(self, data: bytes) -> None:
+        assert self._handle is not None, "write only inside the with block"
+        with translated(self.path, "write"):
+            self._handle.write(data)
+        self._digest.update(data)
+        self.size_bytes += len(data)
+
+    @property
+    def sha256(self) -> str:
+        """Digest of the bytes written so far."""
+        return self._digest.hexdigest()
+
+    def running_digest(self) -> bytes:
+        return self._digest.digest()
+
+    def written(self) -> Path:
+        """The temporary file with all bytes so far, for checking it before :meth:`finish`."""
+        assert self._handle is not None, "only inside the with block"
+        with translated(self.path, "write"):
+            self._handle.flush()
+        return self._scratch
+
+    def finish(self) -> None:
+        """Make the file durable, then give it its name."""
+        assert self._handle is not None, "finish only inside the with block"
+        with translated(self.path, "write"):
+            self._handle.flush()
+            sync_file(self._handle.fileno())
+            self._handle.close()
+            rename_without_overwriting(self._scratch, self.path)
+            sync_backup_folder(self.path.parent)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._handle is not None and not self._handle.closed:
+            # On a full disk closing fails too, and the temporary file must still be deleted.
+            with contextlib.suppress(OSError):
+                self._handle.close()
+        with contextlib.suppress(FileNotFoundError):
+            self._scratch.unlink()
+
+
+@contextlib.contextmanager
+def translated(path: Path, verb: str) -> Iterator[None]:
+    """Turn an OSError into a StorageError."""
+    try:
+        yield
+    except OSError as error:
+        raise StorageError(
+            f"cannot {verb} {path}: {error.strerror or error}",
+            subject="file",
+            verb=verb,
+            hint="check the path, its permissions and the space on its disk",
+        ) from error
