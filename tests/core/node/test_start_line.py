@@ -27,7 +27,7 @@ class Machines(AsyncExitStack):
         super().__init__()
         self.disks, self.rafts, self.violations = {}, {}, []
         self.writes_left = None
-        self._random = random or Random(0)
+        self.random = random or Random(0)
         self.push_async_callback(self.stop_all)
 
     async def start(self, name, listed=ALL, autopilot=True):
@@ -35,12 +35,13 @@ class Machines(AsyncExitStack):
 
         class Log(MemoryLogStorage):
             async def save_identity(self, identity):
-                await machines.before_write(name)
+                await asyncio.sleep(machines.random.uniform(0, 0.02))
+                machines.before_write(name)
                 await super().save_identity(identity)
 
-            async def write(self, batch):
-                await machines.before_write(name)
-                await super().write(batch)
+            def write(self, batch, *done):
+                machines.before_write(name)
+                super().write(batch, *done)
                 machines.check()
 
         parts = {"storage": Log(disk), "snapshots": MemorySnapshotStorage(disk), "clock": VirtualClock()}
@@ -48,8 +49,7 @@ class Machines(AsyncExitStack):
         self.rafts[name] = await open_raft(name, network=HUB, initial_cluster=members, autopilot=autopilot, **parts)
         return self.rafts[name]
 
-    async def before_write(self, name):
-        await asyncio.sleep(self._random.uniform(0, 0.02))
+    def before_write(self, name):
         if self.writes_left is not None:
             self.writes_left -= 1
             if self.writes_left < 0:

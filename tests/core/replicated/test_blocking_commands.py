@@ -71,7 +71,9 @@ def test_under_a_loop_later_calls_follow_the_unawaited_ones(diary, monkeypatch, 
 def test_an_error_is_raised_where_it_is_fetched_and_otherwise_logged_once(diary, caplog):
     async def view():
         with pytest.raises(ValueError, match="no such line"):
-            await diary.write([-1])
+            await (failed := diary.write([-1]))
+        with pytest.raises(TypeError, match="has failed"):
+            bool(failed)
         diary.write([-1])
         await diary.read()
 

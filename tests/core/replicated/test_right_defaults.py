@@ -62,6 +62,12 @@ class Shop(Replicated, name="shop/1"):
     @command
     def forget(self, code: str) -> None:
         self.codes.pop(code)
+        _ = self.codes.pop(code)
+        self.codes.pop(code) if code else self.codes.pop("")
+        self._drop(code)
+
+    def _drop(self, code):
+        return self.codes.pop(code)
 
     @query
     def noted(self) -> Any:

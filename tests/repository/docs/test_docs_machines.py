@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 WRITE_FOLDERS, START_NODES, CHECK = re.split(r"\n[23]\. ", section("operate/deploy.md", "Set up"))
 CLASS_OPTION = "--state-machine import:boxoffice.office:Office"
 """Without it, the nodes run the key-value store. test_docs_tutorial.py deploys the class."""
-BOOTSTRAP = section("operate/members.md", "Bootstrap a cluster")
+BOOTSTRAP = section("operate/members.md", "Bootstrap with seeds")
 REPLACE_DATA = section("operate/members.md", "Replace a node's data").partition("The node has forgotten")[0]
 WAIT_FOR_AUTOPILOT = "Then:\n\n```console\n$ raftkit autopilot show --wait 2m --node n3\n```\n\n"
 STOP_ALL = "On each machine:\n\n```console\n$ systemctl stop raftkit\n```\n\n"
