@@ -50,7 +50,7 @@ async def listen(request: web.Request) -> web.StreamResponse:
         cursor = int(request.headers["Last-Event-ID"][:18])
     except KeyError, ValueError:
         cursor = await rooms.cursor(room)
-    response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+    response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
     await response.prepare(request)
     with suppress(ConnectionError):
         await response.write(f"id: {cursor}\n\n".encode())

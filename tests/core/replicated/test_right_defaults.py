@@ -130,8 +130,8 @@ def test_json_tells_infinity_from_a_missing_value():
 def test_an_index_must_not_depend_on_the_order_of_a_set():
     def library(formula):
         class Library(Replicated):
-            books: dict[int, Book]
-            by_tags = index(books, formula)  # noqa: F821
+            books: dict[int, Book] = {}  # noqa: RUF012
+            by_tags = index(books, formula)
 
     with pytest.raises(ConfigError, match="order of a set"):
         library(lambda book: ",".join(book.tags))

@@ -41,6 +41,7 @@ from raftkit_core.config import MIB
 from raftkit_core.engine.commands import ReplicateSnapshot
 from raftkit_core.errors import Fatal, LevelMismatch, RPCTimeout, StorageCorrupt, StorageError, StorageFull
 from raftkit_core.runtime.callbacks import fatal_on_error
+from raftkit_core.runtime.crashed_alone import explaining_a_crash
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
 from raftkit_core.state_machine.capture import Chunks, is_pending
@@ -313,7 +314,8 @@ async def restore(
         decoded = SystemMachine()
         try:
             decoded.load(stored := await StoredState.of(reader.system))
-            adopt_levels(machine, decoded)
+            with explaining_a_crash(lambda: source.meta.membership):
+                adopt_levels(machine, decoded)
             await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.lazy_records())
         except (StorageCorrupt, DecodeError) as error:
             if reader.has_failed or getattr(error, "subject", "snapshot") != "snapshot":

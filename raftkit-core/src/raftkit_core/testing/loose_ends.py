@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import dis
 import sys
 from collections.abc import Iterator
-from functools import lru_cache
-from types import CodeType, FrameType, NoneType
+from types import FrameType, NoneType
 from typing import Any, get_args
 
 from raftkit_core.replicated import attributes, methods
 from raftkit_core.replicated.calls import Done
 from raftkit_core.replicated.context import Context, is_unused
+from raftkit_core.replicated.running.statements import is_statement
 from raftkit_core.replicated.schema import Method
 
 
@@ -32,13 +31,13 @@ class LooseEnds:
         frame = sys._getframe(2)
         while frame.f_back is not None and frame.f_globals.get("__name__") in (attributes.__name__, methods.__name__):
             frame = frame.f_back
-        if not _discards_result(frame.f_code, frame.f_lasti):
+        if not is_statement():
             self._calls.append((done, method.name, frame.f_lineno))
 
     def note_return(self, frame: FrameType, result: Any) -> None:
-        """Note the result of a function, if that function is ``after`` or ``every``."""
+        """Note the result of a function, if that function is ``after``, ``every`` or ``at``."""
         code = frame.f_code
-        is_delay = code is Context.after.__code__ or code is Context.every.__code__
+        is_delay = code in (Context.after.__code__, Context.every.__code__, Context.at.__code__)
         if is_delay and result is not None and frame.f_back is not None:
             self._delays.append((result, code.co_name, frame.f_back.f_lineno))
 
@@ -49,9 +48,3 @@ class LooseEnds:
         for later, name, line in self._delays:
             if is_unused(later):
                 yield f"schedules nothing with {name}() (line {line}): call a command on it, as in {name}(…).retry(job)"
-
-
-@lru_cache(1024)
-def _discards_result(code: CodeType, offset: int) -> bool:
-    """Whether ``code`` drops the result of the call at the bytecode ``offset`` at once."""
-    return next(each.opname for each in dis.get_instructions(code) if each.offset > offset) == "POP_TOP"

@@ -222,7 +222,10 @@ async def send_announcement(
             finally:  # nothing would wait for the graceful end of TLS, and a command's event loop ends before it
                 response.abort()
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        raise Unreachable(f"cannot reach {address.url}: {reason_of(error)}") from error
+        text = f"cannot reach {address.url}: {reason_of(error)}"
+        if tls is None and isinstance(error, aiohttp.ServerDisconnectedError):
+            raise Unreachable(f"{text}, as it does if that node has TLS", reason="no_tls") from error
+        raise Unreachable(text, reason="certificate" if isinstance(error, aiohttp.ClientSSLError) else None) from error
     certified = None if tls is None else uri_ids(response.certificate)
     if certified is not None and not certified:
         raise AccessDenied(f"the certificate at {address.url} has no URI raftkit:node:ID")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 from contextvars import Context
-from itertools import islice
+from itertools import chain, compress, islice
+from operator import ne
 from threading import Lock
 from typing import Any
 
@@ -12,7 +13,7 @@ from raftkit_core.replicated.indexing.definition import Definition, key_json, ro
 from raftkit_core.replicated.tracking.containers import ABSENT
 from raftkit_core.replicated.tracking.interrupter import Interrupter
 from raftkit_core.util.ordered_keys import OrderedKeys
-from raftkit_core.util.shortage import raise_if_shortage
+from raftkit_core.util.shortage import raise_if_shortage, suppress_data_errors
 
 _get = dict.get
 
@@ -27,12 +28,13 @@ class Draft:
         self._values: dict[Any, Any] = {}
         self._entries_by_key: dict[Any, set[bytes]] = {}
         """These two have what the last look has found for each key."""
-        self._present: dict[Any, Any] = {}
-        """The committed record of each key that the command has touched, and that the last look found in the dict."""
+        self._held: dict[Any, Any] = {}
+        """The records at the last look that may change in place, by key."""
+        self._fields: dict[Any, Any] = {}
+        """What ``Definition.read_fields`` has returned for each of them."""
         self._touched_count = 0
-        self._touched_committed = 0
-        """The number of touched keys at the last look, and of those that the dict had before the command."""
-        self._committed_size: int | None = None
+        self._written_count: int | None = None
+        """How many keys of the dict's ``before`` and ``written`` have been looked at."""
         self._keys: dict[bytes, Any] = {}
         """The keys by their JSON. A new key gets its declared type only at the end of the command."""
         self._lock = Lock()
@@ -50,51 +52,61 @@ class Draft:
         return self._definition.key_of(entry) if key is ABSENT else key
 
     def follow(self, table: Any, interrupter: Interrupter | None) -> None:
-        """Nothing reports a change in place, so this looks at each record that the command has read or written, and
-        has not deleted."""
+        """Look at each key that the command has touched since the last look."""
         with self._lock:
             Context().run(self._follow, table, interrupter)
 
     def _follow(self, table: Any, interrupter: Interrupter | None) -> None:
         if self.kept is None:
-            self._look_at(dict.fromkeys(table, ABSENT), table, interrupter)
-            return
-        before = table.before
-        # A call only ever appends to ``before``.
-        touched = {key: before[key] for key in islice(reversed(before), len(before) - self._touched_count)}
-        self._look_at(touched, table, interrupter)
-        self._touched_count += len(touched)
-        self._touched_committed += sum(each is not ABSENT for each in touched.values())
-        # With no key uncounted, this is the committed size. It grows if a deleted key has come back.
-        size = len(table) - len(self._present) + self._touched_committed
-        if self._committed_size is None:
-            self._committed_size = size
-        elif size != self._committed_size:
-            self._look_at(before, table, interrupter)
-
-    def _look_at(self, more: dict[Any, Any], table: Any, interrupter: Interrupter | None) -> None:
-        """``more`` has the committed record of each key to look at, besides those that were present."""
-        self._present.update(more)
-        gone = []
-        seen = self._values
-        values_of = self._definition.values_of
-        for key in self._present:
-            if (record := _get(table, key, ABSENT)) is ABSENT:
-                gone.append(key)
-            try:
-                values = () if record is ABSENT else values_of(key, record)
-                if values == seen.get(key):
-                    continue
-                hash(values)  # a mutable value could change unnoticed
-            except Exception as error:
-                raise_if_shortage(error)
-                values = None
+            keys, before = dict.fromkeys(chain(self._values, table)), {}
+        else:
+            keys, before = dict.fromkeys(chain(self._touched_keys(table), self._changed_in_place())), table.before
+        for key in keys:
             if interrupter is not None:
                 interrupter.check()
-            self._move(key, self._present[key], record)
-            seen[key] = values
-        for key in gone:
-            del self._present[key]
+            self._look_at(key, before.get(key, ABSENT), _get(table, key, ABSENT))
+
+    def _touched_keys(self, table: Any) -> list[Any]:
+        """A call only ever appends to ``before`` and to ``written``."""
+        if table.written is None:
+            table.written = []
+        keys = list(islice(reversed(table.before), len(table.before) - self._touched_count))
+        keys += () if self._written_count is None else table.written[self._written_count :]
+        self._touched_count, self._written_count = len(table.before), len(table.written)
+        return keys
+
+    def _changed_in_place(self) -> list[Any]:
+        """Nothing reports such a change, so compare the fields that the index reads, without Python code for each."""
+        if (read_fields := self._definition.read_fields) is not None:
+            with suppress_data_errors():
+                fields = map(read_fields, self._held.values())
+                return list(compress(self._held, map(ne, fields, self._fields.values(), strict=True)))
+        return list(self._held)
+
+    def _look_at(self, key: Any, committed: Any, record: Any) -> None:
+        self._hold(key, record)
+        try:
+            values = () if record is ABSENT else self._definition.values_of(key, record)
+            if values == self._values.get(key):
+                return
+            hash(values)  # a mutable value could change unnoticed
+        except Exception as error:
+            raise_if_shortage(error)
+            values = None
+        self._move(key, committed, record)
+        self._values[key] = values
+
+    def _hold(self, key: Any, record: Any) -> None:
+        if record is ABSENT or self._definition.is_settled(record):
+            self._held.pop(key, None)
+            self._fields.pop(key, None)
+            return
+        self._held[key] = record
+        self._fields[key] = ABSENT
+        if (read_fields := self._definition.read_fields) is not None:
+            with suppress_data_errors():
+                hash(fields := read_fields(record))  # a wrong type may be mutable
+                self._fields[key] = fields
 
     def _move(self, key: Any, committed: Any, record: Any) -> None:
         old = self._entries_by_key[key] if key in self._entries_by_key else self._entries_of(key, committed)

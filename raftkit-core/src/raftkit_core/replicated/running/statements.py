@@ -7,7 +7,7 @@ import sys
 from functools import lru_cache
 from types import CodeType
 
-_OWN_FRAMES = ("raftkit_core.replicated.", "raftkit_core.testing.rehearsal")
+_OWN_FRAMES = ("raftkit_core.replicated.", "raftkit_core.testing.rehearsal", "raftkit_core.testing.loose_ends")
 
 
 def is_statement() -> bool:

@@ -89,6 +89,7 @@ class _Leaf(StateDict):
     __slots__ = ()
 
     before: Any = MappingProxyType({})
+    written = None
     _is_unsorted = False
     __iter__ = dict.__iter__
     keys = dict.keys

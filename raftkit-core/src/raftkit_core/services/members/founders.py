@@ -168,8 +168,8 @@ def _obstacles(addresses: Mapping[NodeId, str], outcomes: Mapping[str, AnnounceR
     for name, address in addresses.items():
         outcome = outcomes.get(address)
         place = f"{name} at {address}"
-        if isinstance(outcome, RPCError) and "TLS" in outcome.message:
-            wrong.append(f"{outcome.message} ({outcome.hint})" if outcome.hint else outcome.message)
+        if isinstance(outcome, RPCError) and outcome.reason in ("certificate", "no_tls"):
+            wrong.append(f"{place}: {outcome.message}")
         elif isinstance(outcome, RPCError):
             silent.append(place)
         elif isinstance(outcome, AccessDenied):

@@ -1,0 +1,181 @@
+"""``work``, ``release`` and ``on_dead``, and queues and topics at their limits."""
+
+import asyncio
+import threading
+from dataclasses import dataclass
+
+import pytest
+
+from raftkit_core import Node, Replicated, command, index, open_raft, query
+from raftkit_core.errors import BadCursor
+from raftkit_core.recipes import (
+    DeadLetter,
+    NamedQueues,
+    QueueCounts,
+    Topics,
+    UnreadableMessage,
+    WorkQueue,
+    listing,
+    on_dead,
+)
+from raftkit_core.replicated.indexing.definition import Definition
+from raftkit_core.testing import rehearse
+from raftkit_core.testing.cluster import memory_cluster
+
+EMPTY = QueueCounts(0, 0, 0, 0, 0)
+
+
+class App(Replicated, name="app/1"):
+    jobs: WorkQueue[str]
+    named: NamedQueues[str]
+    events: Topics[int | str]
+    notes: list[str]
+
+    @on_dead("jobs")
+    def died(self, letter: DeadLetter[str]) -> None:
+        self.notes.append(f"{letter.item}: {letter.reason}")
+
+    @command
+    def note(self, text: str) -> None:
+        self.notes.append(text)
+
+    @query
+    def noted(self) -> list[str]:
+        return self.notes
+
+
+async def worked(app, handler, seconds, **options):
+    working = asyncio.create_task(app.jobs.work(handler, **options))
+    await asyncio.sleep(seconds)
+    working.cancel()
+    await asyncio.wait([working])
+
+
+@pytest.mark.virtual_time
+async def test_a_worker_extends_retries_releases_and_reports():
+    attempts = []
+
+    async def handler(job):
+        attempts.append((job.item, job.attempt))
+        if job.item == "long":
+            await asyncio.sleep(10)
+        elif job.item == "bad":
+            raise ValueError("no")
+        elif attempts.count(("limited", 1)) < 3:
+            await app.jobs.release(job.receipt, delay=1)
+
+    async with memory_cluster(1, machine=App) as cluster:
+        app = App(await cluster.leader())
+        for item in "long", "bad", "limited":
+            await app.jobs.put(item, max_attempts=2)
+        await worked(app, handler, 15, concurrency=3, visibility_timeout=3)
+        assert sorted(attempts) == [("bad", 1), ("bad", 2), *[("limited", 1)] * 3, ("long", 1)]
+        assert await app.noted() == ["bad: ValueError: no"]
+        assert await app.jobs.counts() == QueueCounts(0, 0, 0, 1, 0)
+
+
+@pytest.mark.virtual_time
+async def test_a_stopped_worker_gives_its_job_back_with_the_attempt():
+    async with memory_cluster(1, machine=App) as cluster:
+        app = App(await cluster.leader())
+        await app.jobs.put("endless")
+
+        async def endless(job):
+            await asyncio.Event().wait()
+
+        await worked(app, endless, 2, grace=1)
+        assert (await app.jobs.try_take()).attempt == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_bare_commands_of_a_blocking_handler_are_sent(is_async):
+    def handler(job):
+        app.note(job.item)
+        stop.set()
+
+    async def async_handler(job):
+        handler(job)
+
+    members, stop = {"n1": Node("memory:work/n1")}, threading.Event()
+    with open_raft("n1", storage="memory:", network="memory:work", state_machine=App, initial_cluster=members) as raft:
+        app = App(raft, timeout=60)
+        app.named.put("a", queue="q")
+        app.named.work(async_handler if is_async else handler, "q", stop=stop).result()
+        assert (app.noted().result(), app.named.counts().result()) == (["a"], EMPTY)
+
+
+@pytest.mark.parametrize("name", ["jobs", "named"])
+def test_dead_letters_and_delayed_jobs_come_in_pages(name):
+    jobs = getattr(rehearse(App, step_ms=0), name)
+    delayed = [jobs.put(str(number), delay=100).result() for number in range(3)]
+    dead = [jobs.put("dies", max_attempts=1).result() for _ in range(3)]
+    for _ in dead:
+        jobs.nack(jobs.try_take().result().receipt)
+    jobs.put("ready")
+    assert [list(jobs.delayed_jobs(2, after).result()) for after in (0, delayed[1])] == [delayed[:2], delayed[2:]]
+    assert [each.id for each in jobs.dead_letters(2, after=dead[1]).result()] == dead[2:]
+    with pytest.raises(BadCursor):
+        jobs.dead_letters(2, after=1).result()
+
+
+def test_clear_takes_delayed_jobs_and_as_many_large_ones_as_fit(monkeypatch):
+    monkeypatch.setattr(listing, "CLEARED_OBJECTS", 100)
+    jobs = rehearse(App, step_ms=0).named
+    for delay in 0, 0, 100:
+        jobs.put("x" * 30_000, delay=delay)
+    with pytest.raises(ValueError, match=r"clear\(limit="):
+        jobs.clear()
+    assert [jobs.clear(limit=10).result() for _ in range(4)] == [1, 1, 1, 0]
+    assert jobs.counts().result() == EMPTY
+
+
+def test_peek_is_bounded_in_bytes_and_a_key_is_not_empty():
+    jobs = rehearse(App).named
+    for _ in range(3):
+        jobs.put("x" * 600_000)
+    page, cursor = jobs.peek().result()
+    rest, end = jobs.peek(after=cursor).result()
+    assert (len(page), len(rest), end) == (2, 1, None)
+    with pytest.raises(ValueError, match="empty key"):
+        jobs.put("a", key="")
+
+
+@dataclass
+class User:
+    mail: str
+
+
+def test_each_read_of_an_index_evaluates_only_what_has_changed(monkeypatch):
+    class Users(App):
+        users: dict[int, User] = {}  # noqa: RUF012
+        by_mail = index(users, lambda user: user.mail)
+
+        @command
+        def fill(self, count: int) -> list[int]:
+            for number in range(count):
+                self.named.put("job", key=str(number))
+                self.users[number] = last = User(str(number))
+                assert len(self.by_mail.of(str(number))) == 1
+            last.mail = "changed"
+            return list(self.by_mail.of("changed").keys())
+
+    evaluated, values_of = [], Definition.values_of
+    monkeypatch.setattr(Definition, "values_of", lambda *args: evaluated.append(1) or values_of(*args))
+    assert rehearse(Users).fill(100).result() == [99]
+    assert len(evaluated) < 10 * 100
+
+
+@pytest.mark.virtual_time
+async def test_the_messages_before_an_unreadable_one_arrive_and_it_can_be_skipped():
+    class Earlier(Replicated, name="app/1"):
+        events: Topics[int]
+
+    async with memory_cluster(1, machine=App) as cluster:
+        raft = await cluster.leader()
+        for item in 1, 2, 3, "new", 4:
+            await App(raft).events.publish("t", item)
+        messages = Earlier(raft).events.subscribe("t", 0)
+        assert [(await anext(messages)).item for _ in range(3)] == [1, 2, 3]
+        with pytest.raises(UnreadableMessage) as unreadable:
+            await anext(messages)
+        assert (await anext(Earlier(raft).events.subscribe("t", unreadable.value.cursor))).item == 4

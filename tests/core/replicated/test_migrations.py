@@ -1,0 +1,215 @@
+"""``@migration`` runs once and in order, after a trial, and nobody sees half-migrated data."""
+
+import asyncio
+import logging
+import shutil
+from contextlib import aclosing
+
+import pytest
+from click.testing import CliRunner
+from in_folders import FAST, InFolders
+
+from raftkit_cli.main import cli
+from raftkit_core import Node, Part, Replicated, command, index, migration, open_raft, query
+from raftkit_core.errors import Compacted, ConfigError, LevelMismatch, Overloaded
+from raftkit_core.offline.deploy import check_deploy
+from raftkit_core.offline.reading import read_backup
+from raftkit_core.replicated.machine import machine_type
+from raftkit_core.services.classes import migrations
+from raftkit_core.testing import Simulation, check_upgrade, memory_cluster, rehearse
+
+
+class Euros(Replicated, name="shop/1"):
+    euros: dict[int, int]
+
+    @command
+    def put(self, count: int, price: int = 1) -> None:
+        self.euros.update(dict.fromkeys(range(count), price))
+
+    @query
+    def total(self) -> int:
+        return 100 * sum(self.euros.values())
+
+
+class Cents(Euros):
+    cents: dict[int, int]
+
+    @migration(1, each="euros")
+    def move(self, item: int) -> None:
+        if self.euros[item] < 0:
+            raise ValueError("a negative price")
+        self.cents[item] = self.euros.pop(item) * 10
+
+    @migration(2, each="cents")
+    def scale(self, item: int) -> None:
+        self.cents[item] *= 10
+
+    @query
+    def total(self) -> int:
+        return sum(self.cents.values())
+
+
+def test_check_upgrade_runs_the_new_migrations():
+    assert check_upgrade(Euros, Cents, lambda shop: shop.put(5)).total().result() == 500
+    with pytest.raises(AssertionError, match=r"migration 1, move\(\).* a negative price"):
+        check_upgrade(Euros, Cents, lambda shop: shop.put(5, -1))
+
+
+def test_check_upgrade_tells_who_breaks_the_plain_rule():
+    class Renumbered(Euros):
+        cents: dict[int, int]
+
+        @migration(1, each="cents")
+        def scale(self, item: int) -> None: ...
+
+    with pytest.raises(AssertionError, match=r"has the migration 1, move\(\), which this code lacks"):
+        check_upgrade(Cents, Renumbered, lambda shop: None)
+
+
+def test_the_migrations_of_a_part_come_first_and_true_repeats_one():
+    class Log(Part):
+        lines: list[str]
+
+        @migration(1)
+        def begin(self) -> bool:
+            self.lines.append("part")
+            return len(self.lines) < 2
+
+    class App(Euros):
+        log: Log
+
+        @migration(1)
+        def begin(self) -> None:
+            self.log.lines.append("holder")
+
+        @query
+        def lines(self) -> list[str]:
+            return self.log.lines
+
+    assert rehearse(App).lines().result() == ["part", "part", "holder"]
+
+
+def test_an_index_judges_only_the_result():
+    class Unique(Euros):
+        euros: dict[int, int] = {}  # noqa: RUF012
+        by_price = index(euros, lambda price: price, unique=True)
+
+        @migration(1, each="euros")
+        def flatten(self, item: int) -> None:
+            self.euros[item] = 7
+
+    def fill(shop):
+        shop.put(2, 1)
+        shop.put(1, 2)
+
+    with pytest.raises(AssertionError, match="by_price would get duplicates"):
+        check_upgrade(Euros, Unique, fill)
+
+
+@pytest.mark.parametrize(
+    ("number", "each", "options", "error"),
+    [
+        (2, None, {}, "not numbered"),
+        (1, "nothing", {}, "each='nothing'"),
+        (1, None, {"run_on": "all"}, "on the leader"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(number, each, options, error):
+    with pytest.raises(ConfigError, match=error):
+
+        class Wrong(Euros, **options):
+            @migration(number, each=each)
+            def change(self) -> None: ...
+
+
+@pytest.mark.virtual_time
+async def test_after_a_failed_trial_the_earlier_release_starts_again(caplog):
+    async with Simulation(0, 3, machine=Euros) as cluster:
+        await Euros(cluster).put(5, -1)
+        for release in Cents, Euros:
+            for node in cluster.ids:
+                await cluster.restart(node, machine=release)
+            await cluster.run_for(10)
+            if release is Cents:
+                with pytest.raises(Overloaded, match=r"migration 1, move\(\),.* has failed") as refused:
+                    await Cents(cluster.raft(await cluster.leader())).total()
+                assert "negative" in caplog.text
+                assert "negative" not in str(refused.value)
+        assert await Euros(cluster).total() == -500
+
+
+@pytest.mark.slow
+async def test_backups_and_the_change_feed_never_show_an_earlier_form(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "raftkit")
+    async with InFolders(tmp_path, 1, settings=FAST, state_machine=Euros) as cluster:
+        await cluster.start_all()
+        raft = await cluster.initialize()
+        await Euros(raft).put(2500)
+        await raft.admin.backup(whole := tmp_path / "whole")
+        await Euros(raft).put(1, -1)
+        await raft.admin.backup(unfit := tmp_path / "unfit")
+        await Euros(raft).put(1)
+        async with aclosing(raft.changes(Euros, follow=False)) as changes:
+            cursor = [each async for each in changes][-1].cursor
+        await cluster.stop("n1")
+        cluster.options["state_machine"] = Cents
+        raft = await cluster.start("n1")
+        assert await Cents(raft, timeout=60).total() == 250_000
+        assert "migration 2, scale(), is tried on a copy" in caplog.text
+        with pytest.raises(Compacted, match="a migration lies between"):
+            await anext(raft.changes(Cents, after=cursor))
+    with pytest.raises(LevelMismatch, match="is pending"):
+        await read_backup(whole, Cents)
+    for backup, verdict in (whole, "one_way"), (unfit, "refused"):
+        machine = machine_type(Cents)()
+        forecast = await check_deploy(backup, machine, machine.declared_values())
+        assert forecast.verdict == verdict
+    assert "a negative price" in forecast.reason
+
+
+@pytest.mark.slow
+async def test_a_rewind_to_any_moment_of_a_migration_ends_in_the_same_state(tmp_path, monkeypatch):
+    async def raftkit(*words):
+        words = "--yes", *map(str, words), "--state-machine", f"import:{__name__}:Cents"
+        done = await asyncio.to_thread(CliRunner().invoke, cli, words)
+        assert done.exit_code == 0, done.stderr
+
+    monkeypatch.setattr(migrations, "PAGE_KEYS", 2)
+    async with InFolders(tmp_path, 1, settings=FAST | {"history_bytes": 2**20}, state_machine=Euros) as cluster:
+        await cluster.start_all()
+        raft = await cluster.initialize()
+        await Euros(raft).put(5)
+        first = raft.metrics.last_applied.index
+        await cluster.stop("n1")
+        cluster.options["state_machine"] = Cents
+        raft = await cluster.start("n1")
+        await Cents(raft, timeout=60).total()
+        last = raft.metrics.last_applied.index
+    assert last - first > 6
+    backup = tmp_path / "n1.backup"
+    await raftkit("storage", "backup", backup, "--id", "n1", "--data-dir", tmp_path / "n1")
+    for until in range(first, last + 1):
+        await raftkit("snapshot", "rewind", backup, rewound := tmp_path / f"{until}.snapshot", "--until", until)
+        async with memory_cluster(1, state_machine=Cents) as restored:
+            leader = await restored.leader()
+            await leader.admin.restore(rewound, into=leader.cluster_id)
+            assert await Cents(leader, timeout=60).total() == 500
+
+
+@pytest.mark.slow
+async def test_a_lone_node_names_its_crash_as_the_cause_of_a_refused_edit(tmp_path):
+    class Dropped(Replicated, name="shop/1"):
+        @command
+        def put(self) -> None: ...
+
+    def opened(kind, folder):
+        members = {"n1": Node("memory:alone/n1")}
+        return open_raft("n1", network="memory:alone", state_machine=kind, data_dir=folder, initial_cluster=members)
+
+    async with opened(Euros, tmp_path / "running") as raft:
+        await Euros(raft, timeout=60).put(0)
+        await raft.admin.backup(tmp_path / "backup")
+        await asyncio.to_thread(shutil.copytree, tmp_path / "running", tmp_path / "crashed")
+    with pytest.raises(LevelMismatch, match="was killed or has crashed") as refused:
+        await opened(Dropped, tmp_path / "crashed")
+    assert refused.value.hint.startswith("install a release that keeps the earlier types")

@@ -1,0 +1,118 @@
+"""The model: whatever happens during a deploy, each migration takes effect once and in order, and no query sees a state
+in between. ``--seeds FIRST:COUNT`` runs other seeds."""
+
+import asyncio
+from contextlib import suppress
+from random import Random
+
+import pytest
+from seeding import seeds
+
+from raftkit_core import Config, Replicated, command, migration, query
+from raftkit_core.errors import RaftError
+from raftkit_core.services.classes import migrations
+from raftkit_core.testing import Simulation, memory_cluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
+
+KEYS = 60
+CONFIG = Config(heartbeat_interval_ms=100, election_timeout_min_ms=1000, election_timeout_max_ms=2000)
+
+
+class One(Replicated, name="marks/1"):
+    marks: dict[int, str]
+
+    @command
+    def fill(self) -> None:
+        self.marks.update(dict.fromkeys(range(KEYS), ""))
+
+    @query
+    def seen(self) -> set[str]:
+        return set(self.marks.values())
+
+
+class Two(One):
+    @migration(1, each="marks")
+    def first(self, key: int) -> None:
+        self.marks[key] += "1"
+
+
+class Three(Two):
+    @migration(2, each="marks")
+    def second(self, key: int) -> None:
+        self.marks[key] += "2"
+
+
+MARKS = {One: "", Two: "1", Three: "12"}
+
+
+class Deploys:
+    def __init__(self, cluster, seed):
+        self.cluster, self.random, self.wrong = cluster, Random(seed), []
+
+    async def read(self, node):
+        while True:
+            with suppress(RaftError, KeyError, TimeoutError):
+                app = One(self.cluster.raft(node), consistency=self.random.choice(["stale", None]))
+                seen = await asyncio.wait_for(app.seen(), 9)
+                if len(seen) > 1 or not seen <= set(MARKS.values()):
+                    self.wrong.append((node, seen))
+            await asyncio.sleep(0.05)
+
+    async def deploy(self, release, nodes):
+        for node in nodes:
+            await self.cluster.run_for(self.random.uniform(0, 2))
+            await self.cluster.restart(node, machine=release)
+
+    async def in_the_middle(self):
+        """Return the leader once a migration has begun; None if there is none left."""
+        for _ in range(4000):
+            with suppress(RaftError):
+                leader = await self.cluster.leader()
+                if not (status := (await self.cluster.raft(leader).status()).migration):
+                    return None
+                if "at position" in status:
+                    return leader
+            await asyncio.sleep(0.002)
+        return None
+
+    async def strike(self, leader):
+        if self.random.random() < 0.5:
+            self.cluster.crash(leader)
+            await self.cluster.restart(leader)
+        else:
+            self.cluster.isolate(leader)
+            await self.cluster.run_for(3)
+            self.cluster.heal()
+
+
+@pytest.mark.parametrize("seed", seeds(4))
+async def test_each_migration_takes_effect_once_and_in_order(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(migrations, "PAGE_KEYS", 2)
+    async with Simulation(seed, 3, machine=One, config=CONFIG) as cluster:
+        deploys, backups = Deploys(cluster, seed), [tmp_path / "before"]
+        await One(cluster).fill()
+        await cluster.raft(await cluster.leader()).admin.backup(backups[0])
+        readers = [asyncio.create_task(deploys.read(node)) for node in cluster.ids]
+        for release in (Three, One) if seed % 2 else ():  # a deploy that is rolled back half way
+            await deploys.deploy(release, cluster.ids[:2])
+        for release in deploys.random.choice([[Three], [Two, Three]]):
+            await deploys.deploy(release, cluster.ids)
+            for _ in range(2):
+                if (leader := await deploys.in_the_middle()) is not None:
+                    with suppress(RaftError):
+                        await cluster.raft(leader).admin.backup(file := tmp_path / str(len(backups)), timeout=5)
+                        backups.append(file)
+                    await deploys.strike(leader)
+            await cluster.settle()
+        await cluster.run_for(10)
+        assert await Three(cluster).seen() == {"12"}
+        for reader in readers:
+            reader.cancel()
+        await asyncio.wait(readers)
+        assert not deploys.wrong
+    for backup in backups:
+        async with memory_cluster(3, state_machine=Three) as restored:
+            leader = await restored.leader()
+            await leader.admin.restore(backup, into=leader.cluster_id)
+            assert await Three(leader, timeout=60).seen() == {"12"}
