@@ -16,7 +16,8 @@ from raftkit_core.offline.deploy import check_deploy
 from raftkit_core.offline.reading import read_backup
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.services.classes import migrations
-from raftkit_core.testing import Simulation, check_upgrade, memory_cluster, rehearse
+from raftkit_core.testing import Simulation, check_upgrade, rehearse
+from raftkit_core.testing.cluster import memory_cluster
 
 
 class Euros(Replicated, name="shop/1"):

@@ -11,7 +11,8 @@ from seeding import seeds
 from raftkit_core import Config, Replicated, command, migration, query
 from raftkit_core.errors import RaftError
 from raftkit_core.services.classes import migrations
-from raftkit_core.testing import Simulation, memory_cluster
+from raftkit_core.testing import Simulation
+from raftkit_core.testing.cluster import memory_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -106,7 +106,7 @@ def demo(
         count=nodes,
         ports=free_ports(nodes),
         storage=_storage_url(storage),
-        network=network.rstrip(":/"),
+        network=network,
         state_machine=state_machine,
         serves_clients=serves_clients,
     )
@@ -118,7 +118,7 @@ def demo(
     def tell(text: str) -> None:
         invocation.out.note(f"[{time.monotonic() - began:5.2f}s] {text}")
 
-    parts = f"storage: {storage.removesuffix(':')}, network: {cluster.network}, state machine: {state_machine}"
+    parts = f"storage: {storage.removesuffix(':')}, network: {cluster.scheme}, state machine: {state_machine}"
     invocation.out.note(wrapped(f"Starting {nodes} node{'s' * (nodes > 1)} ({parts})", sys.stderr))
     scenario = Scenario(
         invocation,

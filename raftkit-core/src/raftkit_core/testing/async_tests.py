@@ -10,7 +10,9 @@ from typing import Any, TypeAlias
 
 LoopFactory: TypeAlias = Callable[[], asyncio.AbstractEventLoop]
 GRACE_TURNS = 20
-"""Event loop iterations that a cancelled task may take to end before it counts as leaked."""
+"""Event loop iterations that any other task may take to end before it counts as leaked."""
+CANCEL_SECONDS = 15.0
+"""The time for a task that the test has cancelled as its last step. A worker needs a write to withdraw."""
 
 
 class LeftBehind(AssertionError):
@@ -51,6 +53,8 @@ def _virtual_time() -> LoopFactory:
 
 async def _run_and_find_leaks(test: Awaitable[Any]) -> list[str]:
     await test
+    if cancelled := [task for task in _others() if task.cancelling()]:
+        await asyncio.wait(cancelled, timeout=CANCEL_SECONDS)
     for _ in range(GRACE_TURNS):
         if not any(_others()):
             return []

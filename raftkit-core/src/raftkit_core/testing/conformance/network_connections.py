@@ -43,7 +43,6 @@ from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.ids import MAX_FRAME_BYTES
 from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse, VoteRequest
-from raftkit_core.util.hosts import is_loopback
 
 ENDINGS = ["reset", "close", "garbage"]
 LARGE_KINDS = ["append", "snapshot", "response"]
@@ -77,11 +76,12 @@ class NetworkConnectionCases(NetworkServingCases):
     @asynccontextmanager
     async def _relayed(self) -> AsyncIterator[tuple[Pair, Relay]]:
         """Make a pair whose two channels are connected through a relay."""
+        has_tcp_port = await self._has_tcp_port()
         async with self.pair() as p:
             address = urlsplit(p.address.peer)
             relay = None
             try:
-                if address.hostname and is_loopback(address.hostname) and address.port:
+                if has_tcp_port and address.hostname and address.port:
                     relay = Relay(address.hostname.replace("localhost", "127.0.0.1"), address.port)
                     peer = p.address.peer.replace(f":{address.port}", f":{await relay.listen()}", 1)
                     p.address = msgspec.structs.replace(p.address, peer=peer)
@@ -89,7 +89,7 @@ class NetworkConnectionCases(NetworkServingCases):
                     p.net = p.source.connect("n2", p.address, p.caller)
                     with suppress(AssertionError):
                         await _connect(p)
-                    if p.arrived("append_entries") and urlsplit(self.url or "").port == 0:  # not the port of a broker
+                    if p.arrived("append_entries") and urlsplit(self.url or "").port == 0:
                         assert relay.wires, "T1: connect does not use the address that it is given"
                 if relay is None or not p.arrived("append_entries") or not any(w.opening for w in relay.wires):
                     not_shown(

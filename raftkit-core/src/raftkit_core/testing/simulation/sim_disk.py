@@ -24,6 +24,7 @@ from raftkit_core.storage.memory import (
     _check_container,
     _MemorySink,
 )
+from raftkit_core.testing.simulation.latency import Latency, range_of
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership
 from raftkit_core.types.identity import StoreIdentity
@@ -85,10 +86,10 @@ class SimDisk(MemoryDisk):
         self.node_id = node_id
         self.random = Random(0) if random is None else random
         self.observer: DiskObserver = DiskObserver() if observer is None else observer
-        self.at_once = 1.0
-        """Fraction of writes that are already durable when ``write`` returns."""
-        self.latency = (0.0, 0.0)
-        """Minimum and maximum duration, in seconds, of the writes that do not finish at once."""
+        self.at_once: float | None = None
+        """Fraction of writes that are durable when ``write`` returns. By default none with a ``latency``, else all."""
+        self.latency: Latency = (0.0, 0.0)
+        """The seconds that the other writes take: a number, or a minimum and a maximum."""
         self.atomic = False
         """If true, a crash keeps all or nothing of a write, as a database with transactions does."""
         self.hung = False
@@ -178,7 +179,9 @@ class SimDisk(MemoryDisk):
             self._fails(refused, parts)
             raise refused
         error = self._draw_error()
-        if not self.hung and self.random.random() < self.at_once:
+        low, high = range_of(self.latency)
+        at_once = float(not high) if self.at_once is None else self.at_once
+        if not self.hung and self.random.random() < at_once:
             if error is None:
                 self._apply(parts)
                 return None
@@ -188,7 +191,7 @@ class SimDisk(MemoryDisk):
         pending = Pending(parts, loop.create_future(), atomic=self.atomic)
         pending.error = error
         self.in_flight.append(pending)
-        loop.call_later(self.random.uniform(*self.latency), self._due, pending)
+        loop.call_later(self.random.uniform(low, high), self._due, pending)
         return pending.future
 
     def _draw_error(self) -> StorageError | None:

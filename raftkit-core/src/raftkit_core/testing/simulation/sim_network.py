@@ -31,6 +31,7 @@ from raftkit_core.network.wire import (
     decode_request,
     request_kind,
 )
+from raftkit_core.testing.simulation.latency import Latency, range_of
 from raftkit_core.testing.simulation.trace import Trace
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.ids import NodeId
@@ -59,7 +60,7 @@ class Weather:
     """Conditions of the network. Values are probabilities per frame, or seconds."""
 
     def __init__(self) -> None:
-        self.latency = (0.0005, 0.003)
+        self.latency: Latency = (0.0005, 0.003)
         self.tail = 0.0
         """Share of frames that take much longer, up to :attr:`tail_max`."""
         self.tail_max = 2.0
@@ -143,7 +144,7 @@ class SimHub(MemoryHub):
         if loss and draw() < loss:
             self.trace.seen("net.answer_lost" if answer else "net.lost")
             return ()
-        low, high = weather.latency
+        low, high = range_of(weather.latency)
         delay = low + draw() * (high - low)
         if weather.tail and draw() < weather.tail:
             delay += min(weather.tail_max, 0.02 / (1.0 - draw()))
@@ -406,7 +407,7 @@ class SimNetwork(MemoryNetwork):
             await asyncio.Event().wait()  # the transfer's timeout ends this
         if hub.holding(src, dst) is not None or hub.holding(dst, src) is not None:
             await asyncio.sleep(0.5)
-        await asyncio.sleep(hub.random.uniform(*weather.latency))
+        await asyncio.sleep(hub.random.uniform(*range_of(weather.latency)))
         if weather.loss and hub.random.random() < weather.loss:
             hub.trace.seen("net.snapshot_broken")
             raise NetworkError("the snapshot stream broke")

@@ -1,0 +1,145 @@
+"""With a secret, a plugin's network has mutual TLS, and strangers get nothing."""
+
+import asyncio
+import secrets
+import ssl
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from random import Random
+
+import pytest
+from seeding import seeds
+from waiting import eventually
+from wire_plugin import Wire, WireConnection
+
+from raftkit_core import Node, Security, open_raft
+from raftkit_core.admin.secret_tls import trusting
+from raftkit_core.clock import SystemClock
+from raftkit_core.errors import ConfigError, RaftError
+from raftkit_core.network.messages.protocol import ANNOUNCE, CONTROL, greeting
+from raftkit_core.plugins import transport
+from raftkit_core.testing.ports import free_ports
+from raftkit_core.testing.recording_service import RecordingService
+from raftkit_core.types.adapter import AdapterContext
+
+pytestmark = pytest.mark.slow
+
+OLD, NEW = secrets.token_hex(), secrets.token_hex()
+
+
+def new_url():
+    return f"wire://127.0.0.1:{free_ports(1)[0]}"
+
+
+@asynccontextmanager
+async def serving(node_id, *given, kind=Wire, url=None, **security):
+    context = AdapterContext(node_id, clock=SystemClock())
+    context.secrets, context.security = given, Security(**security)
+    made = kind(url or new_url(), context)
+    try:
+        await made.serve("default", RecordingService(node_id))
+        yield made
+    finally:
+        await made.close()
+
+
+async def hello(source, target, target_id="n2"):
+    await source.connect(target_id, target.advertised(), RecordingService("n1")).hello(10)
+
+
+@pytest.mark.parametrize(
+    ("caller", "called", "why"),
+    [([OLD], [NEW], "has another secret"), ([], [OLD], "its caller has none"), ([OLD], [], "may have no secret")],
+)
+async def test_nothing_falls_back_to_plain_text(caller, called, why):
+    async with serving("n1", *caller) as source, serving("n2", *called) as target:
+        with pytest.raises(RaftError, match=why) as refused:
+            await hello(source, target)
+    assert OLD not in str(refused.value)
+
+
+async def test_both_sides_prove_their_id():
+    async with serving("n1", OLD) as source, serving("n2", OLD) as target, serving("n3", OLD) as other:
+        await hello(source, target)
+        with pytest.raises(RaftError, match="n3 answers at the address of n2"):
+            await hello(source, other)
+        with pytest.raises(RaftError, match="those of n3, not of n1"):
+            await hello(other, target)
+
+
+async def test_the_secret_file_is_read_again(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(transport, "RELOAD_INTERVAL", 0.01)
+    caplog.set_level("INFO")
+    (file := tmp_path / "secret").write_text(OLD)
+    async with serving("n1", NEW) as source, serving("n2", secret_file=file) as target:
+        file.write_text(NEW)
+        await eventually(lambda: "skips a round" in caplog.text)
+        for rounds, text in enumerate([f"{OLD},{NEW}", f"{NEW},{OLD}"], 1):
+            with pytest.raises(RaftError):
+                await hello(source, target)
+            file.write_text(text)
+            await eventually(lambda rounds=rounds: caplog.text.count("read new secrets") == rounds)
+        await hello(source, target)
+
+
+async def test_groups_with_one_start_line_grow_and_send_no_plain_text(tmp_path, monkeypatch):
+    sent, real = bytearray(), WireConnection.send
+    monkeypatch.setattr(WireConnection, "send", lambda self, message: sent.extend(message) or real(self, message))
+    urls = {node: new_url() for node in ("n1", "n2")}
+    networks = {node: partial(Wire, url) for node, url in urls.items()}
+    async with AsyncExitStack() as nodes:
+        for group in "east", "west":
+            rafts = [
+                await nodes.enter_async_context(
+                    open_raft(
+                        node,
+                        group=group,
+                        network=networks[node],
+                        data_dir=tmp_path / group / node,
+                        secret=OLD,
+                        initial_cluster={each: Node(urls[each]) for each in ("n1", node)},
+                        autopilot=True,
+                    )
+                )
+                for node in urls
+            ]
+            await rafts[0].kv_put("key", b"a private value", timeout=30)
+            assert await rafts[1].kv_get("key", timeout=30) == b"a private value"
+    assert sent
+    assert b"private" not in sent
+
+
+async def test_loopback_counts_only_if_the_port_is_opened():
+    class Brokered(Wire):
+        @asynccontextmanager
+        async def listen(self, address, accept):
+            yield address.port
+
+    with pytest.raises(ConfigError, match="has not opened the port"):
+        await serving("n1", kind=Brokered).__aenter__()
+    async with serving("n1", OLD, kind=Brokered), serving("n1", kind=Brokered, insecure=True), serving("n1"):
+        pass
+    with pytest.raises(ConfigError, match="the option client is not https"):
+        await serving("n1", OLD, url=f"{new_url()}?client=http://127.0.0.1:0").__aenter__()
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+async def test_changed_first_messages_get_nothing_and_log_no_bug(seed, caplog):
+    random, outgoing = Random(seed), ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        trusting([NEW]).wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
+    samples = [outgoing.read(), greeting(CONTROL, "default"), greeting(ANNOUNCE, "default"), bytes(20_000)]
+    async with serving("n1", OLD) as source, serving("n2", OLD, url=(url := new_url())) as target:
+        for _ in range(400):
+            message = bytearray(random.choice(samples))
+            for _ in range(random.randrange(4)):
+                at = random.randrange(len(message) + 1)
+                message[at : at + random.choice([0, 1, 8, 2000])] = random.randbytes(random.randrange(4))
+            reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
+            with suppress(OSError):
+                await WireConnection(reader, writer).send(bytes(message))
+                writer.write_eof()
+                assert b"default" not in await asyncio.wait_for(reader.read(), 10)
+            writer.transport.abort()
+        await hello(source, target)
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
