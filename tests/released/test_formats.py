@@ -108,8 +108,9 @@ def test_the_sample_has_every_form_of_effect():
     log = [effects.decode_effect(unquote_to_bytes(step["entry"])) for step in sample.values()]
     long = [each for each in log if isinstance(each, effects.Effect)]
     timers = [timer for each in long for _, timer in each.timers]
+    unreleased = {"date_ms"} if "0.1.24" in str(NEWEST) else set()
     for kind in (effects.Effect, effects.Assignment, Timer):
-        for field in kind.__struct_fields__:
+        for field in set(kind.__struct_fields__) - unreleased:
             assert any(getattr(each, field) for each in log + timers if isinstance(each, kind)), field
     assert None in timers
 

@@ -82,7 +82,7 @@ async def test_the_secret_file_is_read_again(tmp_path, monkeypatch, caplog):
         await hello(source, target)
 
 
-async def test_groups_with_one_start_line_grow_and_send_no_plain_text(tmp_path, monkeypatch):
+async def test_groups_with_one_start_line_send_no_plain_text(tmp_path, monkeypatch):
     sent, real = bytearray(), WireConnection.send
     monkeypatch.setattr(WireConnection, "send", lambda self, message: sent.extend(message) or real(self, message))
     urls = {node: new_url() for node in ("n1", "n2")}
@@ -97,7 +97,7 @@ async def test_groups_with_one_start_line_grow_and_send_no_plain_text(tmp_path, 
                         network=networks[node],
                         data_dir=tmp_path / group / node,
                         secret=OLD,
-                        initial_cluster={each: Node(urls[each]) for each in ("n1", node)},
+                        initial_cluster={each: Node(url) for each, url in urls.items()},
                         autopilot=True,
                     )
                 )

@@ -57,15 +57,18 @@ async def test_a_late_cursor_of_the_empty_topic_repeats_no_message():
     empty = events.cursor("a").result()
     events.publish("a", "first").result()
 
+    late = [empty, empty]  # as after a new mark, from a node that has yet to apply the message
+
     async def lagging_watch():
-        yield empty
-        yield empty  # as after a new mark, from a node that has yet to apply the message
+        while late:
+            yield late.pop()
         yield events.publish("a", "second").result()
 
     async def since(*arguments):
         return events.since(*arguments).result()
 
     topics = SimpleNamespace(cursor=lambda _: SimpleNamespace(watch=lagging_watch), since=since)
+    topics._raftkit = SimpleNamespace(is_blocking=False)
     subscription = Subscription(topics, "a", 0)
     assert [(await anext(subscription)).item for _ in range(2)] == ["first", "second"]
     await subscription.aclose()

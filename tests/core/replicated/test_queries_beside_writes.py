@@ -294,7 +294,7 @@ def test_an_encoder_that_lets_writes_in_meets_no_live_container(monkeypatch):
     assert node.plain.groups == {0: {1, 2}}
 
 
-def test_only_the_containers_that_a_query_reaches_are_copied():
+def test_only_the_containers_that_a_query_reaches_are_copied(monkeypatch):
     node = Node(LeaderStore)
     node.write(lambda app: app.groups.update({key: {key} for key in range(100)}))
 
@@ -303,7 +303,9 @@ def test_only_the_containers_that_a_query_reaches_are_copied():
         assert app.groups[7] == {7}
         return [each.path for each in app._raftkit._source._copies.values()]
 
-    assert node.freeze(work).run() == [(), ("groups",), ("groups", 7)]
+    frozen_run = node.freeze(work)
+    monkeypatch.delitem(vars(frozen_run._query.method), "encodes_directly", raising=False)  # of another test's work
+    assert frozen_run.run() == [(), ("groups",), ("groups", 7)]
 
 
 def test_a_scan_of_small_dicts_takes_back_a_change_that_the_writer_has_not_detached(monkeypatch):

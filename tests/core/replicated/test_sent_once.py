@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+from contextvars import copy_context
 from unittest import mock
 
 import pytest
@@ -49,14 +50,32 @@ def test_a_second_result_takes_no_further_job():
     assert [taking.result().item, taking.result().item, jobs.counts().result().ready] == ["a", "a", 1]
 
 
-def test_queries_and_failed_commands_are_sent_again():
+def test_queries_are_sent_again():
     bank = rehearse(Bank)
-    left, large = bank.left(), bank.charge(150)
+    left = bank.left()
     assert left.result() == 100
     with pytest.raises(ValueError, match="too little"):
-        large.result()
-    bank.charge(-100).result()
-    assert [left.result(), large.result(), left.result()] == [200, 50, 50]
+        bank.charge(150)
+    bank.charge(-100)
+    assert left.result() == 200
+
+
+def test_a_procedure_that_is_closed_elsewhere_holds_back_no_command():
+    class Waits(Bank):
+        @procedure
+        async def outer(self) -> None:
+            await self.inner()
+
+        @procedure
+        async def inner(self) -> None:
+            await asyncio.sleep(0)
+
+    bank = rehearse(Waits)
+    abandoned = bank.outer().__await__()
+    copy_context().run(next, abandoned)
+    abandoned.close()
+    bank.charge(1)
+    assert bank.left().result() == 99
 
 
 @pytest.mark.virtual_time

@@ -32,6 +32,7 @@ async def test_a_follower_that_was_busy_once_is_asked_again_without_a_new_write(
 
         raft._service.append_entries = busy_once  # type: ignore[method-assign]
         await sim.client().put("a", "1", node=leader)
+        await sim.run_for(0.01)  # the other follower may have answered first
         assert refused
         await sim.settle(timeout=5)
         assert sim.raft(follower).metrics().value.last_applied == sim.raft(leader).metrics().value.last_applied

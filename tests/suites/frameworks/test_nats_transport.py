@@ -107,4 +107,4 @@ def test_three_nodes_with_a_secret(broker, with_plugin, tmp_path):
             until(partial(listens, int(client.rpartition(":")[2])), client)
         with SyncClient(list(clients.values()), secret=secret, timeout=60) as client:
             client.kv_put("greeting", b"hello")
-            assert client.kv_get("greeting") == b"hello"
+            assert client.kv_get("greeting").value == b"hello"
