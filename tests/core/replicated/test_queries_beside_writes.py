@@ -304,7 +304,8 @@ def test_only_the_containers_that_a_query_reaches_are_copied(monkeypatch):
         return [each.path for each in app._raftkit._source._copies.values()]
 
     frozen_run = node.freeze(work)
-    monkeypatch.delitem(vars(frozen_run._query.method), "encodes_directly", raising=False)  # of another test's work
+    for found in "encodes_directly", "reads_directly":  # cached for another test's work
+        monkeypatch.delitem(vars(frozen_run._query.method), found, raising=False)
     assert frozen_run.run() == [(), ("groups",), ("groups", 7)]
 
 

@@ -24,6 +24,7 @@ from raftkit_core.errors import StorageError, StorageFull
 from raftkit_core.storage.data_folder import DataFolder, Rejoin, use_data_folder
 from raftkit_core.storage.guard import damage_error, malformed_error
 from raftkit_core.storage.interface import LogBatch
+from raftkit_core.testing.simulation.latency import range_of
 from raftkit_core.testing.simulation.sim_disk import (
     DiskObserver,
     Part,
@@ -241,7 +242,7 @@ class FileDisk(SimDisk):
 
     async def take_time(self, life: int) -> None:
         """Wait as long as a write takes that is no part of the log. Raises: StorageError."""
-        await asyncio.sleep(self.random.uniform(*self.latency))
+        await asyncio.sleep(self.random.uniform(*range_of(self.latency)))
         while self.hung and life == self.life:  # noqa: ASYNC110 (the fault has no event)
             await asyncio.sleep(0.05)
         if life != self.life:

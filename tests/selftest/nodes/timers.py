@@ -68,7 +68,7 @@ class Alarms(Replicated, name="alarms/1", run_on="all"):
             self.set(key, 200, fate, 0, repeats - 1)
 
     @query
-    def now(self) -> int:
+    def now(self) -> int:  # type: ignore[override]
         return self.time_ms
 
     def _note(self, event: Event) -> None:
