@@ -304,8 +304,8 @@ def test_only_the_containers_that_a_query_reaches_are_copied(monkeypatch):
         return [each.path for each in app._raftkit._source._copies.values()]
 
     frozen_run = node.freeze(work)
-    for found in "encodes_directly", "reads_directly":  # cached for another test's work
-        monkeypatch.delitem(vars(frozen_run._query.method), found, raising=False)
+    # The search for encoders follows WORK into this test's node, where it finds what other tests have cached.
+    monkeypatch.setitem(vars(frozen_run._query.method), "encodes_directly", False)
     assert frozen_run.run() == [(), ("groups",), ("groups", 7)]
 
 

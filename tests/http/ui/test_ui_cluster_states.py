@@ -173,7 +173,7 @@ async def test_a_removed_node_is_not_a_member_and_is_listed_once_when_it_is_back
         assert (await page.text("#events")).count("n2 follows n1") == 1
         await leader.change_membership({"n1"})
         await page.open(cluster.address("n3") + "/ui")
-        await page.advance_until("#notices", "n3 is not a member")
+        await page.advance_until("#health-state", "Not a member")
         await page.check_layout("removed")
         assert (await cards(page))["n3"] == ["warn", "Not a member", "answers"]
         assert "n3 is not a member" in await page.text("#events")

@@ -307,14 +307,15 @@ async def test_the_page_shows_data_as_text(tmp_path: Path) -> None:
         await raft.initialize({"n1": Node(url)})
         await Office(raft).book("<b>ann</b>")
         await page.open(f"{url}/ui")
-        await page.run("sessionStorage.setItem('raftkit-token', arguments[0])", token)
-        await page.open(f"{url}/ui")
+        await page.until("return document.getElementById('token-dialog').open", "the dialog")
+        await page.cdp("Input.insertText", text=token)
+        await page.click("#token-form [type=submit]")
         await page.until("return !document.getElementById('data').hidden", "the section")
         await page.run("document.querySelector('#data summary').click()")
         await page.until("return document.getElementById('data').textContent.includes('bookings1')", "the counts")
         for key, seen in ("2", "no such key"), ("<b>1</b>", "<b>1</b>"), ("1", "<b>ann</b>"):
             await page.run("document.getElementById('data-key').value = arguments[0]", key)
-            await page.run("document.querySelector('#data button').click()")
+            await page.run("document.querySelector('#data-form button').click()")
             await page.until(f"return {shown}.includes('{seen}')", seen)
         assert await page.run("return document.querySelectorAll('#data b').length") == 0
         await picture(page, "data", {})
@@ -380,7 +381,7 @@ async def test_the_page_looks_a_record_up_by_an_index() -> None:
         await page.until("return !document.getElementById('data-form').hidden", "the form")
         await page.run("document.getElementById('data-attribute').value = 'by_mail'")
         await page.run("document.getElementById('data-key').value = 'bob@example.org'")
-        await page.run("document.querySelector('#data button').click()")
+        await page.run("document.querySelector('#data-form button').click()")
         await page.until("return document.getElementById('data-value').textContent", "the record")
         found = {"count": 1, "records": [{"key": 8, "value": "bob@example.org"}]}
         assert json.loads(await page.text("#data-value")) == found

@@ -58,7 +58,7 @@ async def show_data(page, token):
     await page.enter_token(token)
     await page.click("#data summary")
     await page.advance_until("#data-sizes", "bookings")
-    await page.click("#data button")
+    await page.click("#data-form button")
 
 
 async def show_everything(page, token):
@@ -88,8 +88,8 @@ async def test_a_refused_token_is_named_and_sent_only_once(tmp_path, tokens, cap
         await page.enter_token(f" {tokens['monitor']} ")
         await page.advance_until("#health-state", "Healthy")
         assert await page.texts("#token-dialog") == []
-        kept = await page.run("return [sessionStorage.getItem('raftkit-token'), localStorage.length, location.search]")
-        assert kept == [tokens["monitor"], 0, ""]
+        kept = await page.run("return [sessionStorage.length, localStorage.length, location.search]")
+        assert kept == [0, 0, ""]
         assert tokens["monitor"] not in await page.markup()
 
 
@@ -100,10 +100,6 @@ async def test_a_token_with_a_foreign_character_is_not_taken_for_a_dead_node(tmp
             await page.enter_token(pasted)
             assert f"it contains the character {code}." in await page.text("#token-error")
             assert await page.text("#health-state") == "A token is needed"
-        await page.run("sessionStorage.setItem('raftkit-token', arguments[0])", f"{token}\u200b")  # as 0.1.23 did
-        await page.open(await page.run("return location.href"))
-        assert await page.text("#health-state") == "A token is needed"
-        assert await page.texts("#token-title") == ["Access token"]
 
 
 async def test_all_that_a_token_revealed_vanishes_with_it(tmp_path, tokens, caplog):
@@ -151,14 +147,14 @@ async def test_the_counts_of_data_follow_writes_and_cause_no_audit_lines_otherwi
     async def recounts():
         await page.take_requests()
         await page.advance(25)
-        return (await page.take_requests()).count("v1/state")
+        return sum(url.startswith("v1/state?") for url in await page.take_requests())
 
     async with opened(tmp_path, has_lock=False) as (page, raft):
         await show_data(page, tokens["backup"])
-        assert "bookings\t1" in await page.texts("#data-sizes tr")
+        assert "bookings\t1 key" in await page.texts("#data-sizes tr")
         await Office(raft).book("bob")
         assert await recounts() == 1
-        assert "bookings\t2" in await page.texts("#data-sizes tr")
+        assert "bookings\t2 keys" in await page.texts("#data-sizes tr")
         assert "secret-guest" in await page.text("#data-value")
         await page.check_layout("data")
         await page.click("#data summary")

@@ -17,6 +17,33 @@ class AppliedEffect(msgspec.Struct, frozen=True, omit_defaults=True):
     """In the first effect from a node, the stored types, which have the defaults of omitted fields."""
 
 
+class Summary(msgspec.Struct, frozen=True):
+    """An attribute, a recipe, one of its queues, or the timers, at a glance."""
+
+    name: str
+    counts: dict[str, int | None]
+    """The number of items of each kind, such as ``ready`` or ``keys``; None if they are not counted."""
+    queue: str | None = None
+    value: str | None = None
+    """The start of a plain attribute's JSON."""
+
+
+class PageRequest(msgspec.Struct, frozen=True):
+    """Asks for the items of one ``kind`` in a :class:`Summary`."""
+
+    name: str
+    kind: str
+    queue: str | None = None
+    offset: int = 0
+
+
+class StatePage(msgspec.Struct, frozen=True):
+    """Items as readable fields, each of which may be cut. ``next_offset`` is None at the end."""
+
+    rows: list[dict[str, str]]
+    next_offset: int | None
+
+
 class StateSizes(msgspec.Struct, frozen=True):
     """The number of items in each attribute; None for one that is not a collection."""
 
@@ -25,6 +52,10 @@ class StateSizes(msgspec.Struct, frozen=True):
     """Those that the class declares on the node that has answered."""
     index_examples: list[str] = []
     """For each index, a sentence with the keys of one duplicate, and one on an unindexed record."""
+    summaries: list[Summary] = []
+    migration: str | None = None
+    """The migration that is running or has failed. There are no summaries or pages meanwhile."""
+    page: StatePage | None = None
 
 
 class StateValue(msgspec.Struct, frozen=True):
@@ -73,4 +104,13 @@ class CorrectionPreview(msgspec.Struct, frozen=True):
     """The whole record in its stored form; None if it is deleted."""
 
 
-__all__ = ["CorrectState", "CorrectionPreview", "PreviewCorrection", "StateSizes", "StateValue"]
+__all__ = [
+    "CorrectState",
+    "CorrectionPreview",
+    "PageRequest",
+    "PreviewCorrection",
+    "StatePage",
+    "StateSizes",
+    "StateValue",
+    "Summary",
+]

@@ -63,7 +63,7 @@ function dateAndTime(ms) {
 // All that a token has revealed is here and in the elements "cluster" and "brand", so that it can be forgotten at once.
 function nothingKnown() {
   return {cluster: null, firstHeardAt: 0, heardAt: 0, colours: new Map(), cards: new Map(), samples: [], events: [],
-    lastEvent: new Map(), counted: null, lookUp: null};
+    lastEvent: new Map(), counted: null, list: null, lookUp: null};
 }
 let known = nothingKnown();
 
@@ -71,6 +71,8 @@ function colourOf(id) {
   if (!known.colours.has(id)) known.colours.set(id, `var(--s${known.colours.size % 7})`);
   return known.colours.get(id);
 }
+
+function isOutsider(cluster) { return cluster.quorum.voters > 0 && !cluster.nodes.find((node) => node.id === cluster.asked)?.node; }
 
 function leaderStatus(cluster) { return cluster.nodes.find((node) => node.id === cluster.leader)?.status; }
 

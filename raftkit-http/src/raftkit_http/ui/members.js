@@ -100,6 +100,7 @@ function fill(parts, node, cluster, shared) {
 }
 
 function pageOf(node) {
+  if ("relayed" in document.body.dataset) return null;  // the browser does not trust the nodes
   try {
     const url = new URL(node.node.client || node.node.peer);
     const query = link.group === "default" ? "" : `?group=${link.group}`;

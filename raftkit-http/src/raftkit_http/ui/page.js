@@ -1,6 +1,6 @@
 // Polls the node, shows the state of that connection, and handles the token.
 
-const POLL_MS = 1000, SLOW_MS = 5000, TIMEOUT_MS = 5000, TOKEN = "raftkit-token";
+const POLL_MS = 1000, SLOW_MS = 5000, TIMEOUT_MS = 5000;
 const LIVE_MS = 5000;  // more than lies between two responses, even while another member hangs
 const ICONS = {
   ok: "M5 13l5 5L20 7", warn: "M12 5v9M12 19v.01", bad: "M6 6l12 12M18 6L6 18", wait: "M5 12h.01M12 12h.01M19 12h.01",
@@ -11,11 +11,13 @@ const STATES = {
   "diverged": ["bad", "Diverged"], "no quorum": ["bad", "No quorum"], "not initialized": ["wait", "Not a cluster yet"],
 };
 
+function groupInAddress() { return encodeURIComponent(new URLSearchParams(location.search).get("group") ?? ""); }
+
 const link = {
-  token: "",
+  token: "",  // only here: a browser brings its storage back with a closed tab
   refusal: "",  // why the last token was dropped
   hasAskedForToken: false,
-  group: encodeURIComponent(new URLSearchParams(location.search).get("group") ?? ""),  // encoded, as in the header
+  group: groupInAddress(),  // encoded, as in the header
   trouble: null,  // what the banner says in place of the cluster's health
   pausedAt: null,
   polls: 0,
@@ -103,7 +105,7 @@ function failed(error) {
     words: `${error.message}.${last}`, next: error.hint,
   } : {
     state: "bad", title: `${id ?? "This node"} does not answer`, pulse: "no answer",
-    words: `This page keeps asking it.${last}`, next: `start ${id ?? "the node"}; if it runs, check the network between it and this browser`,
+    words: last.trim(), asks: true, next: `start ${id ?? "the node"}; if it runs, check the network between it and this browser`,
   };
   markGap();
   if (id) showCondition(known.cards.get(id), ["down", link.trouble.pulse, ""]);
@@ -116,10 +118,20 @@ function forget() {
   erase("cluster");
 }
 
+function followAddress() {
+  link.group = groupInAddress();
+  forget();
+  setPaused(false);
+}
+
 // --- the banner, the title and the pulse ----------------------------------------------------------------------------
 
 function healthOf(cluster) {
   if (!cluster) return {state: "wait", title: "Connecting", words: "Asking this node about its cluster."};
+  if (isOutsider(cluster)) {
+    const words = `${cluster.asked} is not a member of the cluster, so what it knows may be outdated.`;
+    return {state: "wait", title: "Not a member", words, next: "open the page of a member"};
+  }
   const [state, title] = STATES[cluster.state] ?? ["warn", cluster.state];
   const scope = $("groups").hidden ? "" : `Group ${decodeURIComponent(link.group)}: `;
   return {state, title, words: `${scope}${cluster.verdict}.`, next: cluster.next_step};
@@ -129,7 +141,9 @@ function showState() {
   const {cluster} = known, silence = Date.now() - known.heardAt;
   const health = link.trouble ?? healthOf(cluster);
   const isOverdue = Boolean(cluster) && silence >= LIVE_MS;
-  showHealth(health);
+  const pause = cluster ? `Paused: this was ${age(silence)} ago. ` : "Paused. ";
+  showHealth({...health, words: `${link.pausedAt ? pause : health.asks ? "This page keeps asking it. " : ""}${health.words}`.trim()});
+  $("main").toggleAttribute("data-paused", Boolean(link.pausedAt));
   if (link.pausedAt) showPulse("wait", "paused");
   else if (link.trouble) showPulse("bad", cluster ? `${health.pulse} for ${age(silence)}` : health.pulse);
   else if (isOverdue) showPulse("wait", `last answer ${age(silence)} ago`);
@@ -139,7 +153,7 @@ function showState() {
   const group = cluster && link.group !== "default" && `group ${decodeURIComponent(link.group)}`;
   document.title = [link.pausedAt && "Paused", alarm, group, cluster?.cluster, "raftkit"].filter(Boolean).join(" · ");
   // The nodes that answered last time come first.
-  const others = link.trouble && cluster ? cluster.nodes.filter((node) => node.id !== cluster.asked && pageOf(node)) : [];
+  const others = cluster && (link.trouble || isOutsider(cluster)) ? cluster.nodes.filter((node) => node.id !== cluster.asked && pageOf(node)) : [];
   others.sort((one, other) => Number(!one.status) - Number(!other.status));
   show($("others"), others.map((node) => make("a", {href: pageOf(node), text: `Open ${node.id}`})));
   showCharts();
@@ -170,18 +184,6 @@ function setPaused(isPaused) {
 
 // --- the token ------------------------------------------------------------------------------------------------------
 
-// A browser that blocks cookies also refuses this storage. The token then lasts until the page is left.
-function storedToken() {
-  try { return sessionStorage.getItem(TOKEN) ?? ""; } catch (error) { return ""; }
-}
-
-function keepToken(token) {
-  link.token = token;
-  try {
-    if (token) sessionStorage.setItem(TOKEN, token); else sessionStorage.removeItem(TOKEN);
-  } catch (error) { /* see storedToken */ }
-}
-
 // Why `text` cannot be sent as a token; empty if it can.
 function mistakeIn(text) {
   const [character] = text.match(/[^ -~]/u) ?? [];
@@ -191,7 +193,7 @@ function mistakeIn(text) {
 }
 
 function useToken(token) {
-  keepToken(token);
+  link.token = token;
   link.refusal = "";
   link.hasAskedForToken = true;
   $("token-dialog").close();
@@ -205,7 +207,7 @@ function refused({status, error}) {
   if (wasSent) {
     const isUnknown = status === 429 || error.reason === "unknown_token";
     link.refusal = `This token was not accepted: ${isUnknown ? "it is wrong, or was revoked" : error.message}.`;
-    keepToken("");
+    link.token = "";
   }
   forget();
   link.trouble = {
@@ -239,14 +241,14 @@ $("token-form").addEventListener("submit", (event) => {
 $("pause").addEventListener("click", () => setPaused(!link.pausedAt));
 document.addEventListener("change", ({target}) => {
   if (target.id !== "group") return;
-  const chosen = target.value;
-  target.value = link.group;  // the browser may keep this page for its Back button
-  location.search = `group=${chosen}`;
+  history.pushState(null, "", `?group=${target.value}`);  // a new page would not have the token
+  followAddress();
 });
+addEventListener("popstate", () => { if (groupInAddress() !== link.group && location.hash !== "#main") followAddress(); });
+addEventListener("pagehide", () => { if (link.token) useToken(""); });  // the browser may keep the page for its Back button
 document.addEventListener("visibilitychange", () => { if (!document.hidden) poll(); });
 addEventListener("resize", showCharts);
 
-keepToken(mistakeIn(storedToken()) ? "" : storedToken());
 setInterval(showState, 1000);
 showState();
 poll();

@@ -22,9 +22,6 @@ function showNotices(cluster) {
     const when = jumpedAt > Date.now() + 60000 ? "" : ` at about ${dateAndTime(jumpedAt).slice(0, -3)}`;  // clocks may differ
     notices.push(`The cluster was restored from a backup or recovered${when}. Its log indexes have jumped ahead.`);
   }
-  if (cluster.quorum.voters && !cluster.nodes.find((node) => node.id === cluster.asked).node) {
-    notices.push(`${cluster.asked} is not a member, so what it knows may be outdated. Open the page of a member.`);
-  }
   show($("notices"), notices.map((text) => make("p", {text})));
 }
 
@@ -49,6 +46,12 @@ function showAutopilot(cluster) {
 
 // --- methods and indexes ---------------------------------------------------------------------------------------------
 
+// A phone has no room for columns, so there each cell shows the title of its own.
+function labelled(panel, cells) {
+  const titles = $(panel).querySelectorAll("thead th");
+  return cells.map((text, at) => make("td", {text, "data-label": titles[at + 1].textContent}));
+}
+
 function showMethods(cluster) {
   const all = cluster.nodes.flatMap((node) => (node.status?.methods || []).map((each) => ({...each, node: node.id})));
   const names = new Set(all.filter((each) => each.calls || each.stuck).map((each) => each.name));
@@ -61,7 +64,7 @@ function showMethods(cluster) {
     const cells = [count(sum("calls")), count(sum("refusals")), count(sum("failures")), time(sum("seconds") / (sum("calls") || 1)),
       time(Math.max(...runs.map((each) => each.longest_seconds))), [...places].sort().join(", ") || "–", [...troubles].join("; ") || "–"];
     const title = make("th", {scope: "row"}, `${name} `, make("span", {class: "term", text: runs[0].kind}));
-    return make("tr", {}, title, ...cells.map((text) => make("td", {text})));
+    return make("tr", {}, title, ...labelled("methods", cells));
   });
   $("methods").hidden = !rows.length;
   show($("method-rows"), rows);
@@ -75,7 +78,7 @@ function showIndexes(cluster) {
     const duplicates = copies.some((each) => each.is_unique) ? most("duplicates") : "–";
     const cells = [most("entries"), duplicates, most("left_out"), copies.map((each) => each.node).join(" ")];
     const title = make("th", {scope: "row"}, `${name} `, make("span", {class: "term", text: `on ${copies[0].attribute}`}));
-    return make("tr", {}, title, ...cells.map((text) => make("td", {text})));
+    return make("tr", {}, title, ...labelled("indexes", cells));
   });
   $("indexes").hidden = !rows.length;
   show($("index-rows"), rows);
