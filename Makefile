@@ -11,36 +11,41 @@ unexport PYTHONDONTWRITEBYTECODE # every node's process would compile its import
 export PIP_REQUIRE_VIRTUALENV := 0
 export PIP_USER := 0
 
+# An existing .venv keeps its Python. A new one prefers 3.15, and uv downloads one only if 3.14 is missing too.
+FIND := $(UV) python find -q --no-config --no-project --system
+PYTHON = $(or $(UV_PYTHON),$(wildcard .venv/bin/python),$(shell $(FIND) '>=3.15' 2> /dev/null || $(FIND) '>=3.14' 2> /dev/null),3.15)
+RUN = $(UV) run -q --python '$(PYTHON)'
+
 .PHONY: help demo test sim lint format docs dist ci release
 
 help: ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## /make \1:/p' Makefile | awk -F: '{printf "%-14s%s\n", $$1, $$2}'
 
 demo: $(UV) ## kill the leader of three real nodes, and lose nothing
-	@$(UV) run -q --no-dev raftkit demo $(ARGS)
+	@$(RUN) --no-dev raftkit demo $(ARGS)
 
 test: $(UV) ## run the default tests
-	@$(UV) run -q pytest $(ARGS)
+	@$(RUN) pytest $(ARGS)
 
 sim: $(UV) ## simulate clusters under faults, and check every step
-	@$(UV) run -q python tests/selftest $(ARGS)
+	@$(RUN) python tests/selftest $(ARGS)
 
 lint: $(UV) ## check style, types and imports
-	$(UV) run -q ruff check .
-	$(UV) run -q ruff format --check .
-	for system in linux darwin win32; do $(UV) run -q mypy --platform $$system --cache-dir .mypy_cache/$$system || exit; done
-	$(UV) run -q lint-imports
+	$(RUN) ruff check .
+	$(RUN) ruff format --check .
+	for system in linux darwin win32; do $(RUN) mypy --platform $$system --cache-dir .mypy_cache/$$system || exit; done
+	$(RUN) lint-imports
 
 format: $(UV) ## format the code
-	$(UV) run -q ruff format .
+	$(RUN) ruff format .
 
 docs: $(UV) ## build the site into build/site
-	$(UV) run -q --group docs sphinx-build -aqW --keep-going -c docs . build/site
+	$(RUN) --group docs sphinx-build -aqW --keep-going -c docs . build/site
 
 dist: $(UV) ## build and check the five sdists and wheels in dist/
 	rm -f $(DISTRIBUTIONS)
 	$(UV) build -q --all-packages --no-sources --out-dir dist
-	$(UV) run -q --group dist twine check --strict $(DISTRIBUTIONS)
+	$(RUN) --group dist twine check --strict $(DISTRIBUTIONS)
 
 ci: ## run all that must pass before a merge, or the parts in ARGS
 	.ci/run $(ARGS)

@@ -55,6 +55,7 @@ read, because the system reports progress only after a third of the buffer has b
 MESSAGE_DEADLINE = 20.0
 """Seconds from the first byte of a WebSocket message to its last, checked every ``SWEEP_INTERVAL``."""
 SWEEP_INTERVAL = 5.0
+BROKE_OFF = "broke off the TLS handshake: it has run out of time or was cancelled, or the secrets may differ"
 REFUSAL_WARNING_SECONDS = 60.0
 """A refused certificate is logged at most once in this time, whoever sends it."""
 GOODBYE_SECONDS = 0.25
@@ -409,7 +410,8 @@ class Listener:
             elif accepted.handshake.has_shown_secret_certificate and opening.get_loop().time() >= self._notes_at:
                 # Not a warning, because a caller that is cancelled does the same.
                 self._notes_at = opening.get_loop().time() + REFUSAL_WARNING_SECONDS
-                logger.info("a caller from %s broke off the TLS handshake; the secrets may differ", accepted.host)
+                why = "was too slow for the TLS handshake" if isinstance(error, TimeoutError) else BROKE_OFF
+                logger.info("a caller from %s %s", accepted.host, why)
             else:
                 logger.debug("a connection from %s was not opened: %s", accepted.host, error)
         accepted.socket.close()

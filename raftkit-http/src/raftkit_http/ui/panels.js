@@ -72,7 +72,8 @@ function showMethods(cluster) {
 
 function showIndexes(cluster) {
   const all = cluster.nodes.flatMap((node) => (node.status?.indexes || []).map((each) => ({...each, node: node.id})));
-  const rows = [...new Set(all.map((each) => each.name))].map((name) => {
+  const isShown = (each) => !each.name.includes("._") || each.duplicates || each.left_out;  // as in `raftkit state`
+  const rows = [...new Set(all.filter(isShown).map((each) => each.name))].map((name) => {
     const copies = all.filter((each) => each.name === name);
     const most = (field) => count(Math.max(...copies.map((each) => each[field])));
     const duplicates = copies.some((each) => each.is_unique) ? most("duplicates") : "–";
