@@ -23,6 +23,7 @@ from .baselines import etcd, postgres
 from .cases import (
     beside_etcd,
     beside_postgres,
+    beside_redis,
     classes,
     containers,
     groups,
@@ -50,6 +51,7 @@ if sys.platform != "win32":
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "records": records.commands,
     "postgres": beside_postgres.sales,
+    "redis": beside_redis.recipes,
     "scans": records.scans,
     "long-queries": long_queries.long_queries,
     "indexes": indexes.indexes,

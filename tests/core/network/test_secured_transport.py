@@ -6,6 +6,7 @@ import ssl
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from seeding import seeds
@@ -58,6 +59,33 @@ async def test_nothing_falls_back_to_plain_text(caller, called, why):
     assert OLD not in str(refused.value)
 
 
+async def test_tokens_without_a_secret_admit_no_peer(tmp_path):
+    async with serving("n1") as source, serving("n2", tokens=tmp_path / "tokens") as target:
+        with pytest.raises(RaftError, match="has ended"):
+            await hello(source, target)
+        with pytest.raises(ConfigError, match="can have no other members"):
+            await hello(target, source, "n1")
+    async with serving("n1") as source, serving("n2", tokens=tmp_path / "tokens", insecure=True) as target:
+        await hello(source, target)
+
+
+async def test_a_founder_learns_that_a_secret_differs():
+    async with serving("n1", OLD) as source, serving("n2", NEW) as target:
+        with pytest.raises(RaftError) as refused:
+            await source.announce(target.advertised().peer, SimpleNamespace(group="default"), 10)
+    assert refused.value.reason == "certificate"
+
+
+async def test_a_node_may_not_stop_after_a_skipped_round(tmp_path, monkeypatch):
+    monkeypatch.setattr(transport, "RELOAD_INTERVAL", 0.01)
+    (file := tmp_path / "secret").write_text(OLD)
+    options = {"network": partial(Wire, url := new_url()), "security": Security(secret_file=file)}
+    async with open_raft("n1", storage="memory:", initial_cluster={"n1": Node(url)}, **options) as raft:
+        file.write_text(NEW)
+        await asyncio.sleep(0.1)
+        assert "skips a round" in (await raft.status()).reload_errors[0]
+
+
 async def test_both_sides_prove_their_id():
     async with serving("n1", OLD) as source, serving("n2", OLD) as target, serving("n3", OLD) as other:
         await hello(source, target)
@@ -104,7 +132,7 @@ async def test_groups_with_one_start_line_send_no_plain_text(tmp_path, monkeypat
                 for node in urls
             ]
             await rafts[0].kv_put("key", b"a private value", timeout=30)
-            assert await rafts[1].kv_get("key", timeout=30) == b"a private value"
+            assert (await rafts[1].kv_get("key", timeout=30)).value == b"a private value"
     assert sent
     assert b"private" not in sent
 

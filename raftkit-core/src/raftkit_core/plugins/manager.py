@@ -147,7 +147,7 @@ class LoadedPlugins:
 
     def network(self, url: AdapterChoice[RaftNetworkFactory], context: AdapterContext) -> RaftNetworkFactory:
         network = self._adapter("network", url, context, RaftNetworkFactory)
-        if (context.secrets or context.security.secret_file) and not network.accepts_secret:
+        if (context.secrets or context.security.secret_file) and not (network.accepts_secret or network._adds_tls):
             raise ConfigError(
                 "a secret is given, but this network does not use it",
                 hint="give the network as https://HOST:PORT, or leave the secret out",

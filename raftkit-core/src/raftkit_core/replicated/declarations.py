@@ -149,7 +149,8 @@ _UNIONS = (
 
 
 def unknown_type(where: str, error: Exception) -> ConfigError:
-    return refused(f"a type of {where} is not known: {error}", _DEFINE_FIRST)
+    hint = _DEFINE_FIRST if isinstance(error, NameError | AttributeError) else "correct that annotation"
+    return refused(f"a type of {where} is not known: {error}", hint)
 
 
 def refused(message: str, hint: str) -> ConfigError:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 from contextvars import Context
-from itertools import chain, compress, islice
-from operator import ne
+from itertools import chain, compress, islice, repeat
+from operator import is_not
 from threading import Lock
 from typing import Any
 
@@ -80,7 +80,8 @@ class Draft:
         if (read_fields := self._definition.read_fields) is not None:
             with suppress_data_errors():
                 fields = map(read_fields, self._held.values())
-                return list(compress(self._held, map(ne, fields, self._fields.values(), strict=True)))
+                differences = map(map, repeat(is_not), fields, self._fields.values())  # 1.0 and 1.00 are equal
+                return list(compress(self._held, map(any, differences)))
         return list(self._held)
 
     def _look_at(self, key: Any, committed: Any, record: Any) -> None:
@@ -102,7 +103,7 @@ class Draft:
             self._fields.pop(key, None)
             return
         self._held[key] = record
-        self._fields[key] = ABSENT
+        self._fields[key] = (ABSENT,)
         if (read_fields := self._definition.read_fields) is not None:
             with suppress_data_errors():
                 hash(fields := read_fields(record))  # a wrong type may be mutable

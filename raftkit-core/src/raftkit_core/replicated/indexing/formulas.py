@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, EnumType
+from itertools import pairwise
 from types import CellType, CodeType, FunctionType
 from typing import Any, TypeAlias
 
@@ -74,6 +75,17 @@ def without_imports(function: Formula) -> Formula:
 
 def attributes_in(function: Formula) -> set[str]:
     return {each.argval for each in instructions_of(function.__code__) if _is_attribute(each)}
+
+
+def reads_only_attributes(function: Formula) -> bool:
+    """Whether ``function`` surely uses its record for nothing else, as ``str(record)`` does."""
+    record = function.__code__.co_varnames[0]
+    for each, following in pairwise(instructions_of(function.__code__)):
+        names = each.argval if type(each.argval) is tuple else (each.argval,)
+        uses_record = ("FAST" in each.opname or "DEREF" in each.opname) and record in names
+        if uses_record and (record in names[:-1] or not _is_attribute(following)):
+            return False
+    return True
 
 
 def fields_of(info: Any) -> dict[str, Any]:

@@ -42,6 +42,8 @@ def summaries_of(machine: ReplicatedMachine, state: State) -> list[Summary]:
     found: list[Summary] = []
     parts: set[str] = set()
     for name, value in list(dict.items(state.root)):
+        if name in machine.schema.migrations.values():
+            continue
         part = name.rpartition(".")[0]
         if not _is_of_recipe(machine, name):
             found.append(_summary_of_attribute(state, name, value))
