@@ -101,7 +101,7 @@ async def test_every_view_shows_it_and_only_admins_see_paths(raftkit, tmp_path, 
     root.mkdir()
     tokens = {role: new_token(tmp_path / "tokens", role, role) for role in ("admin", "monitor")}
     (tmp_path / "token").write_text(tokens["monitor"])
-    security = Security(tokens=tmp_path / "tokens")
+    security = Security(tokens=tmp_path / "tokens", insecure=True)
     async with on_ports(root, start_with="join", urls=lambda node_id: DURABLE, security=security) as cluster:
         raft = await cluster.follower()
         other = (await cluster.leader()).id

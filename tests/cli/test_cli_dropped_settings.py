@@ -23,6 +23,7 @@ URL_OPTIONS = re.findall(
     "".join(re.findall(r"^\| `[^|]+", re.split(r"\n## ", REFERENCE.partition("## The network URL")[2])[0], re.M)),
 )
 VALUES = {
+    "autopilot": "true",
     **dict.fromkeys(("join", "services", "allowed_hosts", "disable", "endpoints"), '["other"]'),
     **dict.fromkeys(("rejoin_after_damage", "insecure", "retry_writes"), "true"),
     "tags": '{ zone = "b" }',

@@ -172,8 +172,9 @@ def test_a_part_is_one_row_unless_all_attributes_are_asked_for(raftkit, serving,
         for item in "ab":
             assert run("call", "jobs.put", f"item={item}").exit_code == 0
         run("snapshot", "save", str(tmp_path / "saved"))
-        for source in (), ("--from", str(tmp_path / "saved")):
-            rows = [line.split() for line in run("state", *source).stdout.splitlines()]
-            assert rows == [["ATTRIBUTE", "ITEMS"], ["total", "-"], ["jobs.*", "2"], ["seen.*", "0"]]
+        rows = [" ".join(line.split()) for line in run("state").stdout.splitlines()]
+        assert rows == ["ATTRIBUTE ITEMS", "total = 0", "jobs 2 ready, 0 delayed, 0 running, 0 dead", "seen 0"]
+        rows = [line.split() for line in run("state", "--from", str(tmp_path / "saved")).stdout.splitlines()]
+        assert rows == [["ATTRIBUTE", "ITEMS"], ["total", "-"], ["jobs.*", "2"], ["seen.*", "0"]]
         assert "jobs._ready_count" in run("state", "-v").stdout
         assert lines(run("state", "--json"))[0]["data"]["attributes"]["jobs._jobs"] == 2

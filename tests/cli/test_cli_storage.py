@@ -343,6 +343,7 @@ def test_a_wiped_voter_is_removed_added_and_promoted(raftkit: Any) -> None:
     assert raftkit("member", "rejoin", "n3").exit_code == 2, "it asks first"
     assert raftkit.json("member", "rejoin", "n3", "--yes")["data"]["done"] is True
     assert changes(raftkit) == [
+        "add_learner n3",  # so that a node whose code does not fit is refused before it is removed
         "change_membership (['n1', 'n2'], False, False)",
         "add_learner n3",
         "change_membership (['n1', 'n2', 'n3'], True, False)",

@@ -19,7 +19,7 @@ import raftkit_core
 from raftkit_core.replicated.encoding import datatypes
 from raftkit_core.replicated.encoding.snapshot_frames import frame
 from raftkit_core.replicated.leader import effects
-from raftkit_core.replicated.tracking.timers import Timer
+from raftkit_core.replicated.tracking.timers import TIMERS_FRAME, Timer
 from raftkit_core.testing.conformance.machine_case import meta_at, stream
 
 MARK = "# stored format"
@@ -39,6 +39,35 @@ def without_added_fields(entry):
     encoded = unquote_to_bytes(entry)
     added = ADDED_FIELDS.intersection(effects.decode_effect(encoded).__struct_fields__)
     return text(msgspec.msgpack.encode(msgspec.msgpack.decode(encoded, type=list[msgspec.Raw])[: -len(added)]))
+
+
+def without_dates(encoded):
+    """A timer ends with a date, which releases up to 0.1.24 ignore. It is 0 unless ``at`` has made the timer."""
+    for timer in timers_in(msgspec.msgpack.decode(encoded)):
+        encoded = encoded.replace(msgspec.msgpack.encode(timer), msgspec.msgpack.encode(timer[:-1]))
+    return encoded
+
+
+def timers_in(data):
+    match data:
+        case [bytes(), int(), int(), str(), bytes(), int(), int(), int(), int(), str(), 0]:
+            yield data
+        case list():
+            for each in data:
+                yield from timers_in(each)
+
+
+def as_before_dates(today, rules):
+    for step in today["log"].values() if rules == "on-leader" else ():
+        step["entry"] = text(without_dates(unquote_to_bytes(step["entry"])))
+    for position, chunk in enumerate(map(unquote_to_bytes, today["snapshot"])):
+        frames = b""
+        while chunk:
+            end = 4 + int.from_bytes(chunk[:4])
+            name, part = msgspec.msgpack.decode(chunk[4:end], type=tuple[str, msgspec.Raw])
+            frames += frame(name, without_dates(bytes(part))) if name == TIMERS_FRAME else chunk[:end]
+            chunk = chunk[end:]
+        today["snapshot"][position] = text(frames)
 
 
 def without_key(chunk, key):
@@ -62,6 +91,8 @@ def test_a_class_is_described_in_the_released_words(release):
 async def test_calls_give_the_released_entries_hashes_and_snapshot(release, rules):
     today = await formats(rules)
     released = recorded(release, rules)
+    if release not in releases_since("0.1.24")[1:]:
+        as_before_dates(today, rules)
     if release == "0.1.15" and rules == "on-leader":
         for step in today["log"].values():
             step["entry"] = without_added_fields(step["entry"])

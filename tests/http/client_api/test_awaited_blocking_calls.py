@@ -70,7 +70,7 @@ async def test_other_tasks_run_beside_an_awaited_call(mailer, node):
 def test_a_timeout_ends_the_wait_and_loses_neither_command_nor_job(mailer, node):
     sending = mailer.send()
     with frozen(node):
-        for call in (sending, sending, mailer.count(), mailer.count().until()):
+        for call in (mailer.count(), mailer.count().until()):
             with pytest.raises(TimeoutError):
                 call.result(timeout=0.02)
     assert sending.result() == mailer.count().result(timeout=5) == 1

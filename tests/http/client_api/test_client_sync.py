@@ -191,7 +191,7 @@ async def test_a_watch_that_no_node_begins_to_answer_ends_with_the_client_s_time
     monkeypatch.setattr("raftkit_http.client.watch.WATCH_SILENCE_SECONDS", 86_400)  # only for a node that has answered
 
     def program(urls: list[str]) -> None:
-        with SyncClient(urls, timeout=0.5) as client, pytest.raises(Unreachable, match="no node serves the watch"):
+        with SyncClient(urls, timeout=0.5) as client, pytest.raises(Unreachable, match="no answer in time"):
             next(client.watch("k"))
 
     async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

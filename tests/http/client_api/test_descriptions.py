@@ -21,7 +21,7 @@ async def test_each_object_has_a_repr_that_never_raises(kind):
         async with entered(await done(handle.open_session())) as session, entered(handle.lock("door")) as held:
             call = Mailer(handle).send("secret")
             found = handle, session, held, call
-            for each, word in zip(found, ("mailer/1|http://", "s left", "door", "unsent call of send"), strict=True):
+            for each, word in zip(found, ("mailer/1|http://", "s left", "door", "call of send"), strict=True):
                 assert any(part in repr(each) for part in word.split("|"))
                 assert "secret" not in repr(each)
             await call

@@ -11,6 +11,7 @@ from raftkit_core.errors import NotFound, Unreachable
 from raftkit_core.node.admin import RaftAdmin
 from raftkit_core.services.status import SURVEY_SECONDS
 from raftkit_core.types.autopilot import AutopilotStatus
+from raftkit_core.util.tasks import clean_up
 
 
 class OwnNode:
@@ -46,4 +47,4 @@ class OwnNode:
                 async for chunk in chunks:
                     yield chunk
         finally:
-            await source.close()
+            await clean_up(source.close())

@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeAliasType, TypeVar, Unpack, get_args, get_origin
 
-import msgspec
 from msgspec import inspect
 
 from raftkit_core.errors import ConfigError
@@ -23,6 +22,7 @@ from raftkit_core.replicated.encoding.annotations import (
     without_variables,
 )
 from raftkit_core.replicated.encoding.datatypes import FROZEN_DICTS, cached, contains, type_info, types_in
+from raftkit_core.replicated.encoding.records import has_fields
 
 _KEPT_UNTYPED = (str, int, float, bool, bytes, None, type(None), Any)
 """A value of these types is read back as it was written, even if its type is not known."""
@@ -140,13 +140,8 @@ def _directly_in(annotation: Any) -> Iterator[Any]:
         yield from (each.annotation for each in models.fields_of(kind).values())
     elif kind not in (Literal, ClassVar):
         yield from get_args(annotation)
-        if _has_fields(kind):
+        if has_fields(kind):
             bases = (each for each in vars(kind).get("__orig_bases__", ()) if get_origin(each) not in (None, Generic))
             yield from (substituted(each, variables_by_class(annotation)[kind]) for each in bases)
             with suppress(NameError):  # in an annotation that is not stored
                 yield from field_annotations(annotation).values()
-
-
-def _has_fields(kind: Any) -> bool:
-    marks = ("__dataclass_fields__", "__attrs_attrs__", "_fields", "__total__")
-    return isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or any(hasattr(kind, each) for each in marks))

@@ -14,7 +14,6 @@ Up to 0.1.23, raftkit stored ``str(value)``. Before Python 3.13, that gave ``::f
 from __future__ import annotations
 
 import re
-import sys
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,6 +22,8 @@ from enum import Enum, auto
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from struct import unpack
 from typing import Any
+
+from raftkit_core.replicated.encoding.models import is_name_email
 
 MAPPED_PREFIX = "::ffff:"
 """The start of every IPv6 address that stands for an IPv4 address, in either spelling."""
@@ -74,10 +75,6 @@ def _address_text(address: IPv4Address | IPv6Address, spelling: Spelling) -> str
     if zeros is not None:
         text = f"{text[: zeros.start()]}::{text[zeros.end() :]}"
     return text + scope
-
-
-def is_name_email(kind: type) -> bool:
-    return issubclass(kind, getattr(sys.modules.get("pydantic.networks"), "NameEmail", ()))
 
 
 def stored_name_email(kind: Any, text: str) -> Any:

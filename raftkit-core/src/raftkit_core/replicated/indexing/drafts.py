@@ -30,7 +30,7 @@ class Draft:
         """These two have what the last look has found for each key."""
         self._held: dict[Any, Any] = {}
         """The records at the last look that may change in place, by key."""
-        self._fields: dict[Any, Any] = {}
+        self._seen_fields: dict[Any, Any] = {}
         """What ``Definition.read_fields`` has returned for each of them."""
         self._touched_count = 0
         self._written_count: int | None = None
@@ -80,7 +80,7 @@ class Draft:
         if (read_fields := self._definition.read_fields) is not None:
             with suppress_data_errors():
                 fields = map(read_fields, self._held.values())
-                differences = map(map, repeat(is_not), fields, self._fields.values())  # 1.0 and 1.00 are equal
+                differences = map(map, repeat(is_not), fields, self._seen_fields.values())  # 1.0 and 1.00 are equal
                 return list(compress(self._held, map(any, differences)))
         return list(self._held)
 
@@ -100,14 +100,14 @@ class Draft:
     def _hold(self, key: Any, record: Any) -> None:
         if record is ABSENT or self._definition.is_settled(record):
             self._held.pop(key, None)
-            self._fields.pop(key, None)
+            self._seen_fields.pop(key, None)
             return
         self._held[key] = record
-        self._fields[key] = (ABSENT,)
+        self._seen_fields[key] = (ABSENT,)
         if (read_fields := self._definition.read_fields) is not None:
             with suppress_data_errors():
                 hash(fields := read_fields(record))  # a wrong type may be mutable
-                self._fields[key] = fields
+                self._seen_fields[key] = fields
 
     def _move(self, key: Any, committed: Any, record: Any) -> None:
         old = self._entries_by_key[key] if key in self._entries_by_key else self._entries_of(key, committed)
