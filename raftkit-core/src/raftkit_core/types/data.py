@@ -107,7 +107,6 @@ class CorrectionPreview(msgspec.Struct, frozen=True):
 __all__ = [
     "CorrectState",
     "CorrectionPreview",
-    "PageRequest",
     "PreviewCorrection",
     "StatePage",
     "StateSizes",
