@@ -205,6 +205,7 @@ def opening_arguments(url, folder):
         "services": [],
         "secret": "0123456789abcdef" * 2,
         "retry_writes": True,
+        "autopilot": False,
     }
 
 
