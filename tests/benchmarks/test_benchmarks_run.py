@@ -21,6 +21,7 @@ TOOLS = {
     "bench_counter --smoke": r"\d times",
     "bench_counts --smoke --cpu --load alone": r"leader: CPU µs +\d",
     "bench_engine --seconds 0.01": r"256 +\d",
+    "bench_plugin_secret 1": r"snapshot: [\d.]+ times",
     "bench_file_checks --smoke": r"64 callers, entries: .* times",
     "bench_named_queues --smoke": r"take, ack \| \d+ µs",
     "bench_overlapping_reports --smoke": r"\d+ elections; \d+ reports",

@@ -156,6 +156,8 @@ def test_written_for_excuses_no_clause_of_the_newest_release(kit_of, name):
 
 def test_a_later_clause_fails_unless_written_for_excuses_it(kit_of):
     class Later(kit_of(render("storage", NAMES))):
+        __module__ = "raftkit_core.testing.later"  # run_kit takes only raftkit's own cases
+
         async def test_l1_of_a_later_release(self):
             self._require_since("0.2.0", "it does more", "it does not")
 

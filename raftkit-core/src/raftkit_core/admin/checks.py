@@ -10,6 +10,7 @@ from raftkit_core.admin.collect import PER_NODE_S, collect_status
 from raftkit_core.admin.health import ClusterStatus, Health, class_warnings, verdict, why_not_stop
 from raftkit_core.admin.member_address import Nodes
 from raftkit_core.errors import NotFound, RaftError
+from raftkit_core.types.text import plain
 from raftkit_core.util.groups import advice_for
 
 
@@ -18,7 +19,7 @@ async def check_health(
 ) -> Health:
     """See ``ClusterAdmin.health``."""
     collect = partial(collect_status, client, per_node_s=per_node_s, endpoints=endpoints)
-    cluster = await collect()
+    cluster, can_stop = await collect(), plain(can_stop)
     if can_stop is None:
         state, sentence = verdict(cluster)
         warnings = await _dangers(client, cluster, per_node_s)
