@@ -104,7 +104,7 @@ async def test_random_operations_agree_with_a_model(seed, steps_as_work_queue):
         is_named = step >= 0
         delay_ms, visible_ms = random.choice((0, 0, 0, 500, 4000)), random.choice((500, 1000, 3000))
         job = model.taken_with(receipt := random.choice(receipts[-4:]))
-        place = {"queue": random.choice(NAMES), "key": random.choice([None, "", "k"])} if is_named else {}
+        place = {"queue": random.choice(NAMES), "key": random.choice([None, "0", "k"])} if is_named else {}
         wanted = random.sample(NAMES, random.randint(1, 3)) if is_named else [""]
         arguments = [wanted] * is_named
         match random.randrange(0 if is_named else -4, 18):
@@ -156,7 +156,7 @@ async def test_random_operations_agree_with_a_model(seed, steps_as_work_queue):
             case 15 if random.random() < 0.2:
                 await driven.restart()
             case 16 if is_named and random.random() < 0.2:
-                cleared = model.line(wanted[0])
+                cleared = model.line(wanted[0]) + [job for job in model.having("delayed") if job.queue == wanted[0]]
                 assert jobs.clear(wanted[0]).result() == len(cleared)
                 model.jobs = [job for job in model.jobs if job not in cleared]
             case 17:  # a cancelled take changes nothing
