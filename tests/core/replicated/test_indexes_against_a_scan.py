@@ -212,7 +212,7 @@ async def test_indexes_equal_a_scan(seed, monkeypatch, tmp_path):
 PLANTED = {
     "a draft outlives its command": (upkeep.Indexes.begin_call, "self._drafts.clear()", "pass"),
     "a draft changes the kept index": (Draft._move, "self.entries.fork()", "self.entries"),
-    "a draft misses a second change": (Draft._look_at, "values == seen.get(key)", "key in seen"),
+    "a draft misses a second change": (Draft._look_at, "values == self._values.get(key)", "key in self._values"),
     "a draft misses an assigned dict": (upkeep.Indexes.draft, "None if is_assigned else", ""),
     "a loop follows its own changes": (IndexReader.view, "draft.entries.fork()", "draft.entries"),
     "a fork changes shared lists": (ordered_keys.OrderedKeys.fork, "self.parts()", "self._lists.copy()"),
@@ -231,7 +231,7 @@ PLANTED = {
         "within(index.position_in(after), END)",
     ),
     "a page loses changed records": (IndexReader.fixed_to, "not self.may_change", "True"),
-    "a draft misses a key that is back": (Draft._follow, "size != self._committed_size", "False"),
+    "a draft misses a key that is back": (Draft._touched_keys, "table.written[self._written_count :]", "()"),
 }
 
 

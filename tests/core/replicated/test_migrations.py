@@ -180,18 +180,18 @@ async def test_a_rewind_to_any_moment_of_a_migration_ends_in_the_same_state(tmp_
         await cluster.start_all()
         raft = await cluster.initialize()
         await Euros(raft).put(5)
-        first = raft.metrics.last_applied.index
+        first = raft.metrics().value.last_applied.index
         await cluster.stop("n1")
         cluster.options["state_machine"] = Cents
         raft = await cluster.start("n1")
         await Cents(raft, timeout=60).total()
-        last = raft.metrics.last_applied.index
+        last = raft.metrics().value.last_applied.index
     assert last - first > 6
     backup = tmp_path / "n1.backup"
     await raftkit("storage", "backup", backup, "--id", "n1", "--data-dir", tmp_path / "n1")
     for until in range(first, last + 1):
         await raftkit("snapshot", "rewind", backup, rewound := tmp_path / f"{until}.snapshot", "--until", until)
-        async with memory_cluster(1, state_machine=Cents) as restored:
+        async with memory_cluster(1, machine=Cents) as restored:
             leader = await restored.leader()
             await leader.admin.restore(rewound, into=leader.cluster_id)
             assert await Cents(leader, timeout=60).total() == 500

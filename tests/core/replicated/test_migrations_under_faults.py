@@ -113,7 +113,7 @@ async def test_each_migration_takes_effect_once_and_in_order(seed, tmp_path, mon
         await asyncio.wait(readers)
         assert not deploys.wrong
     for backup in backups:
-        async with memory_cluster(3, state_machine=Three) as restored:
+        async with memory_cluster(3, machine=Three) as restored:
             leader = await restored.leader()
             await leader.admin.restore(backup, into=leader.cluster_id)
             assert await Three(leader, timeout=60).seen() == {"12"}

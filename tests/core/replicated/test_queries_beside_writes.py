@@ -242,6 +242,8 @@ class Node:
     def freeze(self, work, method="look"):
         WORK["read"] = work
         prepared = PreparedQuery(self.machine, call(self.kind, method, "read"))
+        if method == "look":  # the search for encoders would follow WORK into these tests, and copy everything
+            vars(prepared.method)["encodes_directly"] = False
         return frozen.FrozenRun(self.machine, prepared, may_read_time=True)
 
 
@@ -294,7 +296,7 @@ def test_an_encoder_that_lets_writes_in_meets_no_live_container(monkeypatch):
     assert node.plain.groups == {0: {1, 2}}
 
 
-def test_only_the_containers_that_a_query_reaches_are_copied(monkeypatch):
+def test_only_the_containers_that_a_query_reaches_are_copied():
     node = Node(LeaderStore)
     node.write(lambda app: app.groups.update({key: {key} for key in range(100)}))
 
@@ -303,10 +305,7 @@ def test_only_the_containers_that_a_query_reaches_are_copied(monkeypatch):
         assert app.groups[7] == {7}
         return [each.path for each in app._raftkit._source._copies.values()]
 
-    frozen_run = node.freeze(work)
-    # The search for encoders follows WORK into this test's node, where it finds what other tests have cached.
-    monkeypatch.setitem(vars(frozen_run._query.method), "encodes_directly", False)
-    assert frozen_run.run() == [(), ("groups",), ("groups", 7)]
+    assert node.freeze(work).run() == [(), ("groups",), ("groups", 7)]
 
 
 def test_a_scan_of_small_dicts_takes_back_a_change_that_the_writer_has_not_detached(monkeypatch):
