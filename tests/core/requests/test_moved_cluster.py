@@ -241,12 +241,12 @@ async def listening_on_all_addresses(places: Places, monkeypatch: pytest.MonkeyP
     """Restart the lone node so that it answers at its old address and at its new one, which it advertises."""
     await places.stop("n1-old")
     raft = await places.start("n1-new", given=given, alone=True)
-    who_answers = raft._core.peers.who_answers
+    hello = raft._core.peers.hello
 
     def at_either(node_id: str, node: Node, timeout: float) -> Any:
-        return who_answers(node_id, members("new")[node_id] if node_id == "n1" else node, timeout)
+        return hello(node_id, members("new")[node_id] if node_id == "n1" else node, timeout)
 
-    monkeypatch.setattr(raft._core.peers, "who_answers", at_either)
+    monkeypatch.setattr(raft._core.peers, "hello", at_either)
     await asyncio.sleep(100)
     return raft
 
