@@ -19,7 +19,8 @@ async def check_health(
 ) -> Health:
     """See ``ClusterAdmin.health``."""
     collect = partial(collect_status, client, per_node_s=per_node_s, endpoints=endpoints)
-    cluster, can_stop = await collect(), plain(can_stop)
+    can_stop = plain(can_stop)
+    cluster = await collect()
     if can_stop is None:
         state, sentence = verdict(cluster)
         warnings = await _dangers(client, cluster, per_node_s)

@@ -207,7 +207,7 @@ class _Check:
         try:
             machine.migrate_alone(PAGE_KEYS, apply)
         except CommandRejected as error:
-            raise LevelMismatch(error.message, hint="mend the migration, or correct the data first") from error
+            raise LevelMismatch(error.message, hint="fix the migration, or correct the data first") from error
         self.found.notes.append(f"From {first} on, the migrations succeed on this data. Calls wait while they run.")
 
     def _note_indexes(self) -> None:
