@@ -17,7 +17,7 @@ from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.testing import rehearse
 
 frozendict = getattr(builtins, "frozendict", None)
-needs_frozendict = pytest.mark.skipif(sys.version_info < (3, 15), reason="frozendict is new in Python 3.15")
+needs_frozendict = pytest.mark.skipif(sys.version_info < (3, 15), reason="not applicable: frozendict is new in 3.15")
 
 type Swapped[V, K] = dict[K, V]
 type Either[L, R] = R | L
