@@ -1,4 +1,4 @@
-"""FastAPI, Starlette and APScheduler await a method of an async connection. On a blocking one, a bare method logs."""
+"""FastAPI, Starlette and APScheduler await a method of an async connection, and call one of a blocking connection."""
 
 import asyncio
 import sys
@@ -16,14 +16,13 @@ from starlette.applications import Starlette
 from starlette.background import BackgroundTask
 from starlette.responses import Response
 from starlette.routing import Route
-from waiting import eventually
 
 from raftkit_core import Node, open_raft
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client, SyncClient
 from suites.frameworks.example_shop import INVENTORY, PAGE, SAVED
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore:.*nothing was sent:RuntimeWarning")]
+pytestmark = pytest.mark.frameworks
 
 
 @pytest.fixture
@@ -78,7 +77,7 @@ async def by_apscheduler(guide, inventory, form, stack):
 
 @pytest.mark.parametrize("form", ["async", "async in a partial", "blocking", "blocking and bare"])
 @pytest.mark.parametrize("start", [by_fastapi, by_starlette, by_apscheduler])
-async def test_a_command_is_sent_or_logged(guide, start, form, caplog):
+async def test_a_command_is_sent(guide, start, form, caplog):
     is_blocking = "blocking" in form
     (url,) = free_urls(1)
     options = {"storage": "memory:", "state_machine": guide.Inventory, "initial_cluster": {"n1": Node(url)}}
@@ -89,9 +88,5 @@ async def test_a_command_is_sent_or_logged(guide, start, form, caplog):
         if is_blocking:
             stack.push_async_callback(asyncio.to_thread, client.close)
         await start(guide, guide.Inventory(client), form, stack)
-        if "bare" in form:
-            await eventually(lambda: "Inventory.add()" in caplog.text, 30)
-            assert ".result()" in caplog.text
-        else:
-            assert await guide.Inventory(raft).count("bolt").until(timeout=30) == 1
-            assert "nothing was sent" not in caplog.text
+        assert await guide.Inventory(raft).count("bolt").until(timeout=30) == 1
+        assert "nothing was sent" not in caplog.text
