@@ -5,11 +5,13 @@ import threading
 from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 
-from raftkit_core import Node, Replicated, command, index, open_raft, query
-from raftkit_core.errors import BadCursor
+from raftkit_core import Node, Replicated, command, index, open_raft, procedure, query
+from raftkit_core.errors import BadCursor, OutcomeUnknown
 from raftkit_core.recipes import (
     DeadLetter,
+    Delivery,
     NamedQueues,
     QueueCounts,
     Topics,
@@ -18,6 +20,7 @@ from raftkit_core.recipes import (
     listing,
     on_dead,
 )
+from raftkit_core.replicated.description import called_method
 from raftkit_core.replicated.indexing.definition import Definition
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
@@ -179,3 +182,132 @@ async def test_the_messages_before_an_unreadable_one_arrive_and_it_can_be_skippe
         with pytest.raises(UnreadableMessage) as unreadable:
             await anext(messages)
         assert (await anext(Earlier(raft).events.subscribe("t", unreadable.value.cursor))).item == 4
+
+
+# --- batches of acknowledgements --------------------------------------------------------------------------------------
+
+
+class Picky(WorkQueue[str]):
+    @command
+    def ack(self, receipt: str) -> bool:
+        if self._jobs[self._job_of(receipt)].item == "refused":
+            return self.nack(receipt, reason="refused").result()
+        return super().ack(receipt).result()
+
+
+class Filtered(WorkQueue[str]):
+    @procedure
+    async def take(self, *, visibility_timeout: float = 30, timeout: float | None = None) -> Delivery[str]:
+        job = await super().take(visibility_timeout=visibility_timeout, timeout=timeout)
+        return replace(job, item=job.item.upper())
+
+
+class Subclassed(Replicated, name="subclassed/1"):
+    picky: Picky
+    filtered: Filtered
+
+
+class Everywhere(Replicated, name="everywhere/1", run_on="all"):
+    jobs: WorkQueue[str]
+
+
+async def emptied(jobs, items, **options):
+    """Put ``items``, work until none is left, and return the deliveries."""
+    deliveries = []
+
+    async def handler(job):
+        deliveries.append(job)
+
+    await asyncio.gather(*(jobs.put(item, max_attempts=1) for item in items))
+    working = asyncio.create_task(jobs.work(handler, **options))
+    await jobs.counts().until(lambda counts: not counts.ready + counts.taken, timeout=20)
+    working.cancel()
+    await asyncio.wait([working])
+    return deliveries
+
+
+def spy_on_writes(monkeypatch, raft, after=lambda name: None):
+    """Return the list that gets the method of each write. ``after`` is called once the write has its result."""
+    names, write = [], type(raft).write
+
+    async def spied(self, command, *args, **kwargs):
+        names.append(name := called_method(raft.machine, command).rpartition(".")[2])
+        result = await write(self, command, *args, **kwargs)
+        after(name)
+        return result
+
+    monkeypatch.setattr(type(raft), "write", spied)
+    return names
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("name", ["jobs", "named"])
+@pytest.mark.parametrize(("concurrency", "most_commands"), [(1, 200), (16, 30), (100, 8)])
+async def test_a_busy_worker_acknowledges_and_takes_in_one_command(monkeypatch, name, concurrency, most_commands):
+    async with memory_cluster(1, machine=App) as cluster:
+        names = spy_on_writes(monkeypatch, raft := await cluster.leader())
+        jobs, items = getattr(App(raft), name), list(map(str, range(200)))
+        assert [job.item for job in await emptied(jobs, items, concurrency=concurrency)] == items
+        assert await jobs.counts() == EMPTY
+        assert "ack" not in names
+        assert names.count("_ack_and_claim") <= most_commands
+
+
+@pytest.mark.virtual_time
+async def test_large_jobs_do_not_overfill_a_batch(monkeypatch):
+    async with memory_cluster(1, machine=App) as cluster:
+        names = spy_on_writes(monkeypatch, raft := await cluster.leader())
+        assert len(await emptied(App(raft).jobs, ["x" * 300_000] * 24, concurrency=8)) == 24
+        assert "ack" not in names
+
+
+@pytest.mark.virtual_time
+async def test_a_subclass_decides_each_job_and_keeps_its_take():
+    async with memory_cluster(1, machine=Subclassed) as cluster:
+        app = Subclassed(await cluster.leader())
+        await emptied(app.picky, ["a", "refused", "b", "c"], concurrency=2)
+        assert [each.item for each in await app.picky.dead_letters()] == ["refused"]
+        assert [job.item for job in await emptied(app.filtered, "abc")] == ["A", "B", "C"]
+
+
+@pytest.mark.virtual_time
+async def test_after_a_refused_batch_the_jobs_go_singly(monkeypatch):
+    async with memory_cluster(1, machine=Everywhere) as cluster:
+        names = spy_on_writes(monkeypatch, raft := await cluster.leader())
+        assert len(await emptied(Everywhere(raft).jobs, "abcdefgh", concurrency=2)) == 8
+        assert (names.count("_ack_and_claim"), names.count("ack")) == (1, 8)
+
+
+@pytest.mark.virtual_time
+async def test_the_jobs_of_a_batch_whose_response_is_lost_keep_their_attempt(monkeypatch):
+    def lose_the_first(name):
+        if name == "_ack_and_claim" and names.count(name) == 1:
+            raise OutcomeUnknown("lost")
+
+    async with memory_cluster(1, machine=App) as cluster:
+        names = spy_on_writes(monkeypatch, raft := await cluster.leader(), lose_the_first)
+        deliveries = await emptied(App(raft).jobs, "abcdef", concurrency=2)
+        assert sorted((job.item, job.attempt) for job in deliveries) == [(item, 1) for item in "abcdef"]
+        assert await App(raft).jobs.counts() == EMPTY
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("way", ["stop", "cancel"])
+async def test_a_worker_that_ends_gives_back_what_its_last_batch_has_taken(monkeypatch, way):
+    handled, stop = [], asyncio.Event()
+
+    async def handler(job):
+        handled.append(job.item)
+
+    def end(name):
+        if name == "_ack_and_claim":
+            stop.set() if way == "stop" else working.cancel()
+
+    async with memory_cluster(1, machine=App) as cluster:
+        spy_on_writes(monkeypatch, raft := await cluster.leader(), end)
+        jobs = App(raft).jobs
+        for item in "ab":
+            await jobs.put(item)
+        await asyncio.wait([working := asyncio.create_task(jobs.work(handler, grace=0, stop=stop))])
+        job = await jobs.try_take()
+        assert (handled, job.item, job.attempt) == (["a"], "b", 1)
