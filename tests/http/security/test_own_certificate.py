@@ -163,6 +163,8 @@ async def test_the_status_names_a_certificate_that_expires_soon_until_it_is_rene
     ):
         expected = f"certificate expires on {date_of(expiry_of(security.cert))}"
         assert (await client.status()).expiring_certificates == [expected]
+        await raft.initialize(["n1"])
+        assert (await raft.admin.health()).warnings == [f"n1's {expected}: renew it"]
         issue(ends_in_days=31)
         raft.reload()
         assert (await client.status()).expiring_certificates == []

@@ -72,11 +72,17 @@ def status_for(caller: Caller, status: NodeStatus) -> NodeStatus:
         snapshot_error=status.snapshot_error and without_paths(status.snapshot_error),
         refused_snapshot=status.refused_snapshot and without_paths(status.refused_snapshot),
         reload_errors=[f"{each.partition(': ')[0]}: {ASK_AN_ADMIN}" for each in status.reload_errors],
+        expiring_tokens=[each for each in status.expiring_tokens if _may_know(caller, each)],
         methods=[] if caller.prefixes else status.methods,
         indexes=[] if caller.prefixes else status.indexes,
         storage=msgspec.structs.replace(status.storage, location=""),
         replication=None if peers is None else {peer: _peer(view) for peer, view in peers.items()},
     )
+
+
+def _may_know(caller: Caller, expiring_token: str) -> bool:
+    """A restricted caller learns only of its own token."""
+    return not caller.prefixes or expiring_token.partition(" ")[0] == caller.name
 
 
 def events_for(caller: Caller, events: list[NodeEvent]) -> list[NodeEvent]:
