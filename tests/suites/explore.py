@@ -68,6 +68,7 @@ SEARCHES = [
     ),
     seeded(("clients",), 6, "suites/client_simulation/test_shared_watches.py", "http/rights/test_nothing_outside.py"),
     seeded(("clients",), 4, "http/client_api/test_channel_frames.py"),
+    seeded(("clients", "overload"), 30, "core/requests/test_forward_batches.py"),
     seeded(("clients",), 40, "core/kv/test_watches_that_are_behind.py"),
     seeded(("clients",), 10, "suites/client_simulation/test_read_write_locks.py"),
     seeded(
