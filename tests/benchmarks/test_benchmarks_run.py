@@ -30,6 +30,7 @@ TOOLS = {
     "bench_retry_writes --rounds 1": r"one_thread: \d+ µs",
     "bench_run_on_leader rates --smoke": r"1 callers: \d",
     "bench_run_on_leader large texts --smoke": r"keys: longest step \d",
+    "bench_shipped_program --smoke": r"backup, 2 MB, SyncClient: [\d.]+ s",
     "bench_snapshot_memory --mib 4": r"sent and restored +n2 +\d",
     "bench_sqlite_log --transactions 10": r"256 +\d",
 }
