@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
+from functools import lru_cache
 from typing import Any, Final
 
 from raftkit_core.config import Config
@@ -101,6 +102,12 @@ def count_values(data: bytes, config: Config) -> tuple[int, int]:
 
     Raises: as :func:`check_counts`, without reading the rest.
     """
+    return _counts_in(bytes(data), config)
+
+
+@lru_cache(maxsize=8)
+def _counts_in(data: bytes, config: Config) -> tuple[int, int]:
+    """A leader asks three times for one call: to share out its time, before decoding, and before appending."""
     at = 0
     left = 1
     values = 1
