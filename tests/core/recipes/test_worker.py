@@ -5,6 +5,7 @@ import threading
 from dataclasses import dataclass
 
 import pytest
+from cluster_steps import others
 from msgspec.structs import replace
 
 from raftkit_core import Node, Replicated, command, index, open_raft, procedure, query
@@ -187,12 +188,17 @@ async def test_the_messages_before_an_unreadable_one_arrive_and_it_can_be_skippe
 # --- batches of acknowledgements --------------------------------------------------------------------------------------
 
 
-class Picky(WorkQueue[str]):
+class Audited(WorkQueue[str]):
+    receipts: dict[int, str]
+
     @command
     def ack(self, receipt: str) -> bool:
-        if self._jobs[self._job_of(receipt)].item == "refused":
-            return self.nack(receipt, reason="refused").result()
+        self.receipts[self.log_index] = receipt
         return super().ack(receipt).result()
+
+    @query
+    def acknowledged(self) -> int:
+        return len(self.receipts)
 
 
 class Filtered(WorkQueue[str]):
@@ -203,7 +209,7 @@ class Filtered(WorkQueue[str]):
 
 
 class Subclassed(Replicated, name="subclassed/1"):
-    picky: Picky
+    audited: Audited
     filtered: Filtered
 
 
@@ -262,11 +268,11 @@ async def test_large_jobs_do_not_overfill_a_batch(monkeypatch):
 
 
 @pytest.mark.virtual_time
-async def test_a_subclass_decides_each_job_and_keeps_its_take():
+async def test_the_ack_and_take_of_a_subclass_are_called_for_each_job_by_itself():
     async with memory_cluster(1, machine=Subclassed) as cluster:
         app = Subclassed(await cluster.leader())
-        await emptied(app.picky, ["a", "refused", "b", "c"], concurrency=2)
-        assert [each.item for each in await app.picky.dead_letters()] == ["refused"]
+        await emptied(app.audited, "abcdefgh", concurrency=4)
+        assert await app.audited.acknowledged() == 8
         assert [job.item for job in await emptied(app.filtered, "abc")] == ["A", "B", "C"]
 
 
@@ -311,3 +317,22 @@ async def test_a_worker_that_ends_gives_back_what_its_last_batch_has_taken(monke
         await asyncio.wait([working := asyncio.create_task(jobs.work(handler, grace=0, stop=stop))])
         job = await jobs.try_take()
         assert (handled, job.item, job.attempt) == (["a"], "b", 1)
+
+
+@pytest.mark.virtual_time
+async def test_a_stop_during_an_outage_uses_no_attempt_of_a_job_that_has_not_run():
+    async def handler(job):
+        if job.item == "a":
+            for follower in others(leader):
+                cluster.hub.isolate(follower)
+            await asyncio.sleep(0.1)
+
+    async with memory_cluster(3, machine=App) as cluster:
+        jobs = App(leader := await cluster.leader()).jobs
+        for item in "ab":
+            await jobs.put(item, max_attempts=1)
+        await worked(App(leader), handler, 5, grace=1)
+        cluster.hub.heal()
+        await asyncio.sleep(60)
+        assert await jobs.dead_letters() == []
+        assert (await jobs.try_take()).item == "b"
