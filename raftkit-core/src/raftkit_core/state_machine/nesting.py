@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
-from functools import lru_cache
 from typing import Any, Final
 
 from raftkit_core.config import Config
@@ -27,6 +26,12 @@ _STACK_BYTES: Final = 64 * 1024 * 1024
 _changing_limits = threading.Lock()
 _former_limits: list[tuple[int, int]] = []
 """The recursion limit and the thread stack size are process-wide, so the last deep call to end restores them."""
+
+_latest_counts: list[tuple[bytes, tuple[int, int]]] = []
+"""A leader counts a call three times: to share out its time, before decoding, and before appending. A dict would hash
+large bytes, which takes longer than skipping them."""
+_KEPT_COUNTS: Final = 8
+_FEW_VALUES: Final = 100
 
 
 def with_stack_headroom[T](function: Callable[[Any], T], argument: Any) -> T:
@@ -102,12 +107,17 @@ def count_values(data: bytes, config: Config) -> tuple[int, int]:
 
     Raises: as :func:`check_counts`, without reading the rest.
     """
-    return _counts_in(bytes(data), config)
+    for known, counts in _latest_counts:
+        if known == data:
+            check_counts(*counts, config)
+            return counts
+    counts = _counts_in(data, config)
+    if counts[0] > _FEW_VALUES:
+        _latest_counts[:] = (bytes(data), counts), *_latest_counts[: _KEPT_COUNTS - 1]
+    return counts
 
 
-@lru_cache(maxsize=8)
 def _counts_in(data: bytes, config: Config) -> tuple[int, int]:
-    """A leader asks three times for one call: to share out its time, before decoding, and before appending."""
     at = 0
     left = 1
     values = 1
