@@ -141,7 +141,8 @@ async def test_after_a_failed_trial_the_earlier_release_starts_again(caplog):
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
-async def test_a_query_waits_for_a_long_migration_until_its_own_timeout(monkeypatch):
+@pytest.mark.parametrize("call", [lambda shop: shop.total(), lambda shop: shop.put(0)], ids=["query", "command"])
+async def test_a_call_waits_for_a_long_migration_until_its_own_timeout(monkeypatch, call):
     monkeypatch.setattr(migrations, "PAGE_KEYS", 1)
     monkeypatch.setattr(migrations, "checkpoint", lambda: asyncio.sleep(0.5))
     async with Simulation(0, 1, machine=Euros) as cluster:
@@ -149,9 +150,10 @@ async def test_a_query_waits_for_a_long_migration_until_its_own_timeout(monkeypa
         await cluster.restart("n1", machine=Cents)
         began, raft = asyncio.get_running_loop().time(), cluster.raft(await cluster.leader())
         with pytest.raises(Overloaded, match="is pending"):
-            await Cents(raft, timeout=2).total()
-        assert await Cents(raft, timeout=600).total() == 2000
+            await call(Cents(raft, timeout=2))
+        await call(Cents(raft, timeout=600))
         assert asyncio.get_running_loop().time() - began > 2 + migrations.WAIT_SECONDS
+        assert await Cents(raft).total() == 2000
 
 
 async def test_backups_and_the_change_feed_never_show_an_earlier_form(tmp_path, caplog):
