@@ -19,7 +19,7 @@ OTHERS += [(EXAMPLES / name).read_text() for name in ("test_ledger.py", "test_ow
 @pytest.mark.timeout(600)
 def test_the_blocks_pass_strict_mypy_and_keep_the_type_of_the_items(tmp_path: Path) -> None:
     wrong = MAILER.replace('put("ann@example.org")', "put(1)  # type: ignore[arg-type]")
-    wrong = wrong.replace("job.item)", "job.item + 1)  # type: ignore[operator]")
+    wrong = wrong.replace("job.item), concurrency=4)", "job.item + 1))  # type: ignore[operator]")
     assert wrong.count("type: ignore") == 2
     programs = {"mailer": MAILER, "wrong": wrong, **{f"block{number}": text for number, text in enumerate(OTHERS)}}
     for name, text in programs.items():
