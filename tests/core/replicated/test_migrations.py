@@ -230,3 +230,32 @@ async def test_a_lone_node_names_its_crash_as_the_cause_of_a_refused_edit(tmp_pa
     with pytest.raises(LevelMismatch, match="was killed or has crashed") as refused:
         await opened(Dropped, tmp_path / "crashed")
     assert refused.value.hint.startswith("install a release that keeps the earlier types")
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("removed", [0, 1, 3])
+async def test_each_key_is_migrated_once_across_fetches_and_undone_pages(monkeypatch, removed):
+    class Sparse(Euros):
+        seen: list[int]
+
+        @migration(1, each="euros")
+        def visit(self, item: int) -> None:
+            self.seen.append(item)
+            if removed and item % removed == 0:
+                del self.euros[item]
+            if len(calls := calls_of.setdefault(item, [])) % 2 == 0 and item % 7 == 6:
+                calls.append(None)
+                raise ValueError("every other try fails")
+            calls.append(None)
+
+        @query
+        def visited(self) -> list[int]:
+            return self.seen
+
+    calls_of = {}
+    monkeypatch.setattr(migrations, "PAGE_KEYS", 4)
+    monkeypatch.setattr("raftkit_core.replicated.migrations.PAGES_AHEAD", 3)
+    async with Simulation(0, 1, machine=Euros) as cluster:
+        await Euros(cluster).put(40)
+        await cluster.restart("n1", machine=Sparse)
+        assert await Sparse(cluster.raft(await cluster.leader()), timeout=600).visited() == list(range(40))
