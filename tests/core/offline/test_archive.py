@@ -17,7 +17,7 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId, Vote
-from raftkit_core.util.new_files import NewFile
+from raftkit_core.util.new_files import HashedFile
 
 GOLDEN = Path(__file__).parents[2] / "released/golden" / "raftkit-backup-1.hex"
 SNAPSHOT = b"raftkit-snapshot/1 and so on"
@@ -48,7 +48,7 @@ ENTRIES = [Entry(at(7), 700, BLANK, b""), Entry(at(8), 800, NORMAL, b"eight"), E
 def write(
     path: Path, header: BackupHeader = HEADER, entries: list[Entry] = ENTRIES, snapshot: bytes = SNAPSHOT
 ) -> bytes:
-    with NewFile(path) as file:
+    with HashedFile(path) as file:
         writer = BackupWriter(file, header)
         writer.entries(entries[:2])
         writer.entries(entries[2:])
@@ -98,7 +98,7 @@ def test_entries_that_are_not_those_of_the_header_are_refused(tmp_path: Path) ->
 
 def test_nothing_is_overwritten_and_an_incomplete_file_never_gets_the_final_name(tmp_path: Path) -> None:
     path = tmp_path / "n1.backup"
-    with NewFile(path) as file:
+    with HashedFile(path) as file:
         file.write(b"half")  # the block ends without finish(), as if the write were interrupted
     assert os.listdir(tmp_path) == []
     write(path)
@@ -108,7 +108,7 @@ def test_nothing_is_overwritten_and_an_incomplete_file_never_gets_the_final_name
 
 def test_two_writers_of_one_name_do_not_overwrite_each_other(tmp_path: Path) -> None:
     path = tmp_path / "n1.backup"
-    with NewFile(path) as file:
+    with HashedFile(path) as file:
         file.write(b"mine")
         path.write_bytes(b"theirs")
         with pytest.raises(StorageError):
@@ -123,12 +123,12 @@ def test_a_disk_without_hard_links_takes_a_backup_too(tmp_path: Path, monkeypatc
 
     monkeypatch.setattr(os, "link", no_links)
     path = tmp_path / "n1.backup"
-    with NewFile(path) as file:
+    with HashedFile(path) as file:
         file.write(b"all of it")
         file.finish()
     assert path.read_bytes() == b"all of it"
     assert os.listdir(tmp_path) == ["n1.backup"]
-    with NewFile(tmp_path / "late") as file:
+    with HashedFile(tmp_path / "late") as file:
         file.write(b"new")
         (tmp_path / "late").write_bytes(b"somebody was quicker")
         with pytest.raises(StorageError):

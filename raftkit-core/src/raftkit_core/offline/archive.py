@@ -28,7 +28,7 @@ from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.log_id import next_index
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.compression import compressor_of
-from raftkit_core.util.new_files import NewFile, translated
+from raftkit_core.util.new_files import HashedFile, translated
 from raftkit_core.util.shell_words import shell_word
 
 BACKUP_MAGIC = b"raftkit-backup/1\n"
@@ -59,9 +59,9 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupWriter:
-    """Writes the sections of a backup to a :class:`NewFile`."""
+    """Writes the sections of a backup to a :class:`HashedFile`."""
 
-    def __init__(self, file: NewFile, header: BackupHeader) -> None:
+    def __init__(self, file: HashedFile, header: BackupHeader) -> None:
         self._file = file
         # As plain dicts, so that the bytes do not depend on the number of fields that are not set.
         plain = msgspec.to_builtins(header, builtin_types=(bytes,), order="deterministic")

@@ -37,7 +37,7 @@ from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import index_of, next_index
 from raftkit_core.types.snapshot import SnapshotMeta
-from raftkit_core.util.new_files import NewFile
+from raftkit_core.util.new_files import HashedFile
 
 UNFINISHED = "not finished: "
 MOVED = "migrated to "
@@ -80,7 +80,7 @@ async def back_up(
             version=version,
             created_ms=created_ms,
         )
-        with NewFile(path) as file:
+        with HashedFile(path) as file:
             writer = BackupWriter(file, header)
             done = 0
             first, last = next_index(state.last_purged), index_of(state.last_log_id)

@@ -27,7 +27,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint
-from raftkit_core.util.new_files import NewFile
+from raftkit_core.util.new_files import HashedFile
 
 
 async def rewind(
@@ -76,7 +76,7 @@ async def rewind(
         assert worker.applied_index == until, "the log reaches that far"
         meta = SnapshotMeta(worker.applied, worker.membership, f"{backup.sha256[:16]}-{until:x}", worker.system.time_ms)
         header = SnapshotHeader.of(meta, cluster_id=identity.cluster_id, machine=machine.name)
-        with NewFile(target) as file:
+        with HashedFile(target) as file:
             async with captured(machine) as state:
                 async for piece in encode_snapshot(header, worker.system.encode(), state):
                     file.write(piece)

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import IO
+from typing import IO, Self
 
 from raftkit_core.errors import StorageError
 from raftkit_core.util.durable_files import sync_file, sync_folder
@@ -45,10 +45,9 @@ class NewFile:
         self.path = path
         self._scratch: Path
         self._handle: IO[bytes] | None = None
-        self._digest = hashlib.sha256()
         self.size_bytes = 0
 
-    def __enter__(self) -> NewFile:
+    def __enter__(self) -> Self:
         if self.path.exists():
             raise StorageError(
                 f"{self.path} exists already: nothing is overwritten",
@@ -65,16 +64,7 @@ class NewFile:
         assert self._handle is not None, "write only inside the with block"
         with translated(self.path, "write"):
             self._handle.write(data)
-        self._digest.update(data)
         self.size_bytes += len(data)
-
-    @property
-    def sha256(self) -> str:
-        """Digest of the bytes written so far."""
-        return self._digest.hexdigest()
-
-    def running_digest(self) -> bytes:
-        return self._digest.digest()
 
     def written(self) -> Path:
         """The temporary file with all bytes so far, for checking it before :meth:`finish`."""
@@ -116,3 +106,22 @@ def translated(path: Path, verb: str) -> Iterator[None]:
             verb=verb,
             hint="check the path, its permissions and the space on its disk",
         ) from error
+
+
+class HashedFile(NewFile):
+    """A new file with the digest of the bytes written so far."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self._digest = hashlib.sha256()
+
+    def write(self, data: bytes) -> None:
+        super().write(data)
+        self._digest.update(data)
+
+    @property
+    def sha256(self) -> str:
+        return self._digest.hexdigest()
+
+    def running_digest(self) -> bytes:
+        return self._digest.digest()
