@@ -4,6 +4,7 @@ import asyncio
 import logging
 import shutil
 from contextlib import aclosing
+from dataclasses import dataclass, field
 
 import pytest
 from click.testing import CliRunner
@@ -259,3 +260,27 @@ async def test_each_key_is_migrated_once_across_fetches_and_undone_pages(monkeyp
         await Euros(cluster).put(40)
         await cluster.restart("n1", machine=Sparse)
         assert await Sparse(cluster.raft(await cluster.leader()), timeout=600).visited() == list(range(40))
+
+
+@dataclass(unsafe_hash=True)
+class Key:
+    number: int
+    note: str = field(default="", compare=False)
+
+
+def test_a_page_gets_its_own_copies_of_keys_that_can_change():
+    class Earlier(Replicated, name="keys/1"):
+        table: dict[Key, int]
+
+        @command
+        def fill(self) -> None:
+            self.table.update({Key(number): 0 for number in range(6)})
+
+    class Later(Earlier):
+        @migration(1, each="table")
+        def annotate(self, key: Key) -> None:
+            if key.number == 5:  # on a later page
+                key.note = "this change would be lost"
+
+    with pytest.raises(AssertionError, match=r"annotate\(\),.* has failed"):
+        check_upgrade(Earlier, Later, lambda old: old.fill())
