@@ -6,14 +6,15 @@ import sys
 from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PurePosixPath
+from typing import Any, TypedDict
 
 import pydantic
 import pytest
 
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
+from raftkit_core.replicated.machine import machine_type
 from raftkit_core.testing import rehearse
 
 frozendict = getattr(builtins, "frozendict", None)
@@ -186,3 +187,25 @@ def test_the_member_of_a_mixin_that_hides_a_type_is_named():
     with pytest.raises(ConfigError, match=r"Listed\.list hides the type list"):
         type("Guests", (Listed, Replicated), {})
     assert rehearse(type("Guests", (Qualified, Replicated), {})).list().result() == 0
+
+
+def test_a_typed_dict_keeps_the_type_that_it_gives_its_base_and_its_stored_types():
+    class Located[T](TypedDict):
+        place: T
+
+    class File(Located[PurePosixPath]):
+        note: Any
+
+    class App(Replicated, name="app/1"):
+        files: list[File]
+
+        @command
+        def add(self, file: File) -> File:
+            self.files.append(file)
+            return self.files[-1]
+
+    app, path = rehearse(App), PurePosixPath("a/b")
+    assert app.add(File(place=path, note=1)).result() == {"place": path, "note": 1}
+    with pytest.raises(TypeError, match="where Any is declared"):
+        app.add(File(place=path, note=path))
+    assert "files:list[].place:any" in machine_type(App)().stored_types, "as 0.1.24 has recorded it"

@@ -132,6 +132,15 @@ def field_annotations(annotation: Any) -> dict[str, Any]:
     }
 
 
+def inherited_annotations(annotation: Any) -> dict[str, Any]:
+    """As :func:`field_annotations`, for a ``TypedDict``, which has the fields of its bases but not their classes."""
+    found: dict[str, Any] = {}
+    for kind, variables in variables_by_class(annotation).items():  # bases come first
+        for name, each in get_type_hints(kind, include_extras=True).items():
+            found.setdefault(name, substituted(each, variables))
+    return found
+
+
 def with_model_unions(annotation: Any) -> Any:
     """Replace each union of models in ``annotation`` by a class that stands for it. Raises: ConfigError for a
     recursive alias."""
