@@ -3,6 +3,8 @@
 import builtins
 import functools
 import sys
+from collections import deque
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
@@ -11,6 +13,7 @@ from typing import Any, TypedDict
 
 import pydantic
 import pytest
+from pydantic import BaseModel
 
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
@@ -209,3 +212,23 @@ def test_a_typed_dict_keeps_the_type_that_it_gives_its_base_and_its_stored_types
     with pytest.raises(TypeError, match="where Any is declared"):
         app.add(File(place=path, note=path))
     assert "files:list[].place:any" in machine_type(App)().stored_types, "as 0.1.24 has recorded it"
+
+
+@pytest.mark.parametrize("default", [set[int], tuple[int, ...] | None, list[deque[str]], list[Decimal]])
+def test_a_model_may_not_rely_on_a_default_that_would_come_back_as_a_list(default):
+    class Holder[T = default](BaseModel):
+        held: T
+
+    def with_attribute(kind):
+        class App(Replicated, name="app/1"):
+            holders: list[kind]
+
+            @command
+            def clear(self) -> None:
+                self.holders.clear()
+
+        return machine_type(App)
+
+    with_attribute(Holder[default])
+    with nullcontext() if default == list[Decimal] else pytest.raises(ConfigError, match=r"write Holder\["):
+        with_attribute(Holder)

@@ -2,9 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Collection, Iterator, Mapping, MutableSet, Set
 from contextlib import suppress
-from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeAliasType, TypeVar, Unpack, get_args, get_origin
+from typing import (
+    Any,
+    ClassVar,
+    Generic,
+    Literal,
+    TypeAlias,
+    TypeAliasType,
+    TypeVar,
+    Unpack,
+    get_args,
+    get_origin,
+    is_typeddict,
+)
 
 from msgspec import inspect
 
@@ -26,6 +39,7 @@ from raftkit_core.replicated.encoding.records import has_fields
 
 _KEPT_UNTYPED = (str, int, float, bool, bytes, None, type(None), Any)
 """A value of these types is read back as it was written, even if its type is not known."""
+_STORED_AS_PLAIN = (set, frozenset, tuple, deque, OrderedDict, defaultdict, Counter, Set, MutableSet, *FROZEN_DICTS)
 _Problem: TypeAlias = tuple[str, str, str]
 """What would be lost, what to write, and what to write so that stored data opens unchanged."""
 
@@ -53,7 +67,7 @@ def _unused_default(annotation: TypeVar, owner: type, whole: Any) -> _Problem | 
         return None
     classes = [class_of(each) for each, _ in _annotations_in(whole)]
     generic = next((each for each in classes if annotation in _parameters_of(each)), owner)
-    if models.is_model(generic):  # pydantic uses the default
+    if models.is_model(generic) and not _looks_plain(annotation.__default__):  # pydantic uses the default
         return None
     remedy = "run a subclass of" if generic is owner else "write"
     return (
@@ -62,6 +76,16 @@ def _unused_default(annotation: TypeVar, owner: type, whole: Any) -> _Problem | 
         f"{remedy} {generic.__name__}[…] with all its arguments, such as {default}",
         f"make that default {untyped}",
     )
+
+
+def _looks_plain(annotation: Any) -> bool:
+    """Whether a value may have a container that is stored as a list or dict, and nothing else that has its model
+    validated when it is read."""
+    found = [annotation]
+    for each in found:  # it grows
+        if is_typeddict(kind := class_of(each)) or not (models.is_model(kind) or has_fields(kind)):
+            found += [inner for inner in _directly_in(each) if inner not in found]
+    return any(class_of(each) in _STORED_AS_PLAIN for each in found)
 
 
 def _parameters_of(kind: Any) -> tuple[Any, ...]:
