@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
-from uuid import uuid4
 
 MAX_BATCH_JOBS = 64
 MAX_BATCH_BYTES = 64 * 1024
@@ -21,19 +20,20 @@ class AckBatches:
     """The receipts of one iteration of the event loop form a batch, so none waits for another.
     ``send(token, receipts)`` returns the next jobs, which may be fewer."""
 
-    def __init__(self, send: SendBatch) -> None:
+    def __init__(self, send: SendBatch, new_token: Callable[[], str]) -> None:
         self._send = send
+        self._new_token = new_token
         self._unsent: _Batch | None = None
-        self.sending: set[asyncio.Task[Any]] = set()
+        self.sending: dict[asyncio.Task[Any], None] = {}
 
     def add(self, receipt: str) -> tuple[str, Awaitable[Any | None]]:
         """Return the token of the claim that replaces ``receipt``, and an awaitable of its job or None."""
         batch = self._unsent
         if batch is None or len(batch.receipts) == MAX_BATCH_JOBS:
-            batch = self._unsent = _Batch()
+            batch = self._unsent = _Batch(self._new_token())
             batch.task = asyncio.Task(self._carry(batch))
-            self.sending.add(batch.task)
-            batch.task.add_done_callback(self.sending.discard)
+            self.sending[batch.task] = None
+            batch.task.add_done_callback(self.sending.pop)
         position = len(batch.receipts)
         batch.receipts.append(receipt)
         return token_at(batch.token, position), batch.job_at(position)
@@ -51,8 +51,8 @@ class AckBatches:
 class _Batch:
     task: asyncio.Task[list[Any] | Exception]
 
-    def __init__(self) -> None:
-        self.token = uuid4().hex
+    def __init__(self, token: str) -> None:
+        self.token = token
         self.receipts: list[str] = []
 
     async def job_at(self, position: int) -> Any | None:
