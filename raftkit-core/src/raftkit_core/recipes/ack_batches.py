@@ -39,7 +39,7 @@ class AckBatches:
         return token_at(batch.token, position), batch.job_at(position)
 
     async def _carry(self, batch: _Batch) -> list[Any] | Exception:
-        """Return an error, because all who would receive it may have been cancelled."""
+        """An error is returned and not raised, because nobody may be waiting for it any more."""
         if self._unsent is batch:
             self._unsent = None
         try:

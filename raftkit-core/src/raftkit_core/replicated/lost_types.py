@@ -79,8 +79,8 @@ def _unused_default(annotation: TypeVar, owner: type, whole: Any) -> _Problem | 
 
 
 def _looks_plain(annotation: Any) -> bool:
-    """Whether a value may have a container that is stored as a list or dict, and nothing else that has its model
-    validated when it is read."""
+    """Whether the type has a set, tuple or the like outside any record. Such a value is stored as a list or dict, and
+    may be read back as one."""
     found = [annotation]
     for each in found:  # it grows
         if is_typeddict(kind := class_of(each)) or not (models.is_model(kind) or has_fields(kind)):
