@@ -14,8 +14,9 @@ PEM = r"-----BEGIN|LS0tLS1CRUdJTi|M[A-H].CAQ|MI[GH].AgE|MII...IBA"
 """How a PEM file begins, as text and in base64; and how the base64 of a private key begins, by its length."""
 
 _SCHEME = r"[A-Za-z][\w+.-]*"
+_END_OF_SCHEME = re.compile(r"(?<=\w)://")
 _USERINFO = re.compile(rf"((?:^|[?&]\w+=){_SCHEME}://[^/?#:]*):[^/?#]*@")
-_UP_TO_LAST_AT = re.compile(r"^([^:]*:(?://[^:]*:)?).*@", re.DOTALL)
+_UP_TO_LAST_AT = re.compile(r"^([^:]*:(?:(?<=\w:)//[^:]*:)?).*@", re.DOTALL)
 _WITHOUT_AT = re.compile(rf"^({_SCHEME}://(?![\da-f:]*(?:[/?]|$))(?::|[\w-]+:(?=[^/?,]*:)))[^@]*$", re.IGNORECASE)
 """A password that runs into the host. That shows by a missing name or a second colon, unless it is an IPv6 address."""
 _LONE_USER = re.compile(rf"^({_SCHEME}://)[^/?#:]+@(?!.*[?&]password_(?:env|file)=)")
@@ -29,8 +30,8 @@ _PASSWORD_SOURCE = re.compile(r"(password_(env|file)=)(.*?)(?=&\w+=|\Z)", re.DOT
 
 def has_stray_at(text: str) -> bool:
     """Whether an ``@`` may end a password that a parser takes for a port, a path or options."""
-    rest = _USERINFO.sub(r"\1:", text)
-    return ":" in rest.rpartition("@")[0].replace("://", "", 1) and text.count(":") > 1
+    before_at = _USERINFO.sub(r"\1:", text).rpartition("@")[0]
+    return ":" in _END_OF_SCHEME.sub("", before_at, count=1) and text.count(":") > 1
 
 
 def _shown_source(option: re.Match[str]) -> str:
