@@ -25,6 +25,8 @@ needs_frozendict = pytest.mark.skipif(sys.version_info < (3, 15), reason="not ap
 
 type Swapped[V, K] = dict[K, V]
 type Either[L, R] = R | L
+type Unused[T, S] = list[T]
+type Row[*Ts] = tuple[*Ts]
 
 
 class Page[T = Decimal](pydantic.BaseModel):
@@ -92,6 +94,7 @@ def test_a_generic_class_with_a_default_does_not_run_by_itself():
         (Amount, "Amount[…]", "make that default Any"),
         (list[Order], "Amount[…]", "make that default Any"),
         (Swapped[Decimal, str], "Swapped[K, V]", "write dict[Decimal, str]"),
+        (dict[str, deque[Unused[int, str]]], "remove the unused", "write list[int]"),
     ],
 )
 def test_an_annotation_that_would_be_lost_is_refused(annotation, remedy, untyped):
@@ -107,7 +110,7 @@ def test_an_unpacked_tuple_is_refused():
 
 
 @pytest.mark.parametrize(
-    "annotation", [Amount[Decimal], Amount[Any], Untyped, Page, Swapped[str, str], Either[int, str]]
+    "annotation", [Amount[Decimal], Amount[Any], Untyped, Page, Swapped[str, str], Either[int, str], Row[int, str]]
 )
 def test_others_are_not(annotation):
     assert holder_of(annotation).__raftkit__.attributes.keys() == {"held"}

@@ -52,7 +52,7 @@ def check_annotations(owner: type, annotations: Mapping[str, Any], free: Collect
                 problem = None if each in free else _unused_default(each, owner, annotation)
             else:
                 problem = _unpacked(each) or _dependent_default(each) or _frozen_dict(each, annotation)
-                problem = problem or (None if is_in_model else _swapped_alias(each))
+                problem = problem or (None if is_in_model else _misread_alias(each))
             if problem is not None:
                 what, remedy, untyped = problem
                 hint = f"{remedy}; to read data of 0.1.24 or earlier as before, {untyped} instead"
@@ -109,7 +109,7 @@ def _unpacked(annotation: Any) -> _Problem | None:
     return f"{shown(annotation)} would be read as one item", "use a list, or a tuple within the tuple", "remove the *"
 
 
-def _swapped_alias(annotation: Any) -> _Problem | None:
+def _misread_alias(annotation: Any) -> _Problem | None:
     """msgspec gives the arguments to the parameters in the order in which the value of the alias uses them."""
     alias, arguments = get_origin(annotation), get_args(annotation)
     if not isinstance(alias, TypeAliasType):
@@ -117,6 +117,9 @@ def _swapped_alias(annotation: Any) -> _Problem | None:
     if isinstance(alias.__value__, TypeVar):
         return f"the type alias {alias.__name__} is only its parameter", "write that type itself", "write it so"
     used = getattr(alias.__value__, "__parameters__", ())
+    if len(used) < len(arguments) and all(isinstance(each, TypeVar) for each in used):
+        what = f"the type alias {alias.__name__} does not use all its parameters"
+        return what, "remove the unused ones", f"write {shown(list(layers_of(annotation))[1])}"
     if len(used) != len(arguments) or alias.__value__[arguments] == list(layers_of(annotation))[1]:
         return None
     return (
