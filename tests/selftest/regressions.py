@@ -53,4 +53,5 @@ REGRESSIONS = (
     Regression("runtime", 760889195, "a check of the quorum saw a lost log, and did not act", "damage", seconds=30.0),
     Regression("runtime", 37345616, "the others' terms stayed ahead of the restored node", "restores", seconds=30.0),
     Regression("runtime", 260842251, "an oracle wanted an alarm from a muted node", "upgrades", seconds=30.0),
+    Regression("runtime", 889602980, "an oracle gave two probes with large frames too little time", seconds=30.0),
 )

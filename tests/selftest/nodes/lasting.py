@@ -24,8 +24,11 @@ SLOW_ELECTION_SECONDS = 60.0
 """The same time if the election has to wait for slow disks."""
 SLOW_DISK_SECONDS = 90.0
 """The same time if one disk is slow, which shows only after a number of writes."""
+SMALL_MESSAGES_SECONDS = 15.0
+"""Time from a failed call until a leader has stepped down that the others reach only with small messages."""
 STEADY_SECONDS = 30.0
 CALL_SECONDS = 5.0
+PAUSE_SECONDS_MAX = 3.0
 SLOW_CALL_SECONDS = 60.0
 """The timeout of a call if the fault slows the healthy voters too."""
 LINK_MTU_BYTES = 1400
@@ -69,6 +72,8 @@ class LastingFault:
             recovery = RECOVERY_SECONDS
         if self._kind == "slow_disk":
             recovery = SLOW_DISK_SECONDS
+        if self._kind == "receives_no_large_frames" and victim == self._leader:  # a client's second call is large
+            recovery = PAUSE_SECONDS_MAX + CALL_SECONDS + SMALL_MESSAGES_SECONDS
         if self._kind == "wrong_clock":
             await self._end_sessions()
         sim.trace.event("fault", victim or "", ("lasting", self._kind))
@@ -121,7 +126,7 @@ class LastingFault:
                 await client.get("lasting", node=node, timeout=self._call_seconds)
             except RaftError as error:
                 self._failures.append((began, f"{node}: {error.message}"))
-            await asyncio.sleep(max(self._random.uniform(0.5, 3.0), self._least_pause_seconds))
+            await asyncio.sleep(max(self._random.uniform(0.5, PAUSE_SECONDS_MAX), self._least_pause_seconds))
 
     def _strike(self, victim: NodeId) -> None:
         sim = self._sim
