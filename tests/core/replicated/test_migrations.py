@@ -91,6 +91,18 @@ def test_the_migrations_of_a_part_come_first_and_true_repeats_one():
     assert rehearse(App).lines().result() == ["part", "part", "holder"]
 
 
+def test_a_count_as_the_result_does_not_end_a_migration_halfway():
+    class Batched(Euros):
+        @migration(1)
+        def drop(self) -> int:
+            if self.euros:
+                self.euros.popitem()
+            return len(self.euros)
+
+    with pytest.raises(AssertionError, match=r"drop\(\) must return True to be called again"):
+        check_upgrade(Euros, Batched, lambda shop: shop.put(5))
+
+
 def test_an_index_judges_only_the_result():
     class Unique(Euros):
         euros: dict[int, int] = {}  # noqa: RUF012
