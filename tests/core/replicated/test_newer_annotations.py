@@ -217,8 +217,47 @@ def test_a_typed_dict_keeps_the_type_that_it_gives_its_base_and_its_stored_types
     assert "files:list[].place:any" in machine_type(App)().stored_types, "as 0.1.24 has recorded it"
 
 
-@pytest.mark.parametrize("default", [set[int], tuple[int, ...] | None, list[deque[str]], list[Decimal]])
-def test_a_model_may_not_rely_on_a_default_that_would_come_back_as_a_list(default):
+class Price(BaseModel):
+    value: Decimal
+
+
+def store_of(kind):
+    class Store(Replicated, name="store/1"):
+        items: list[kind]
+
+        @command
+        def add(self, item: kind) -> kind:
+            self.items.append(item)
+            return self.items[-1]
+
+    return rehearse(Store)
+
+
+def test_beside_a_model_the_type_of_a_typed_dicts_base_would_be_lost():
+    class Valued[T](TypedDict):
+        value: T
+
+    class Row(Valued[Decimal]):
+        price: Price
+
+    with pytest.raises(TypeError, match="where Any is declared"):
+        store_of(Row).add(Row(value=Decimal("1.5"), price=Price(value=1)))
+
+
+def test_any_in_one_model_of_a_union_says_nothing_about_the_others():
+    class Note(BaseModel):
+        value: Any
+
+    store = store_of(Note | Price)
+    assert store.add(Price(value="1.5")).result() == Price(value=Decimal("1.5"))
+    with pytest.raises(TypeError, match="where Any is declared"):
+        store.add(Note(value=Decimal("1.5")))
+
+
+@pytest.mark.parametrize(
+    "default", [set[int], tuple[int, ...] | None, list[deque[str]], Price, list[Price], list[Decimal]]
+)
+def test_a_model_may_not_rely_on_a_default_that_would_come_back_as_plain_data(default):
     class Holder[T = default](BaseModel):
         held: T
 

@@ -79,13 +79,13 @@ def _unused_default(annotation: TypeVar, owner: type, whole: Any) -> _Problem | 
 
 
 def _looks_plain(annotation: Any) -> bool:
-    """Whether the type has a set, tuple or the like outside any record. Such a value is stored as a list or dict, and
-    may be read back as one."""
+    """Whether the type has a model, set, tuple or the like outside any record. Such a value is stored as a list or
+    dict, and may be read back as one."""
     found = [annotation]
     for each in found:  # it grows
         if is_typeddict(kind := class_of(each)) or not (models.is_model(kind) or has_fields(kind)):
             found += [inner for inner in _directly_in(each) if inner not in found]
-    return any(class_of(each) in _STORED_AS_PLAIN for each in found)
+    return any(kind in _STORED_AS_PLAIN or models.is_model(kind) for kind in map(class_of, found))
 
 
 def _parameters_of(kind: Any) -> tuple[Any, ...]:
