@@ -16,9 +16,11 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import NoSpace, RaftError
 from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.system.commands import decode_system_command
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.types.entry import decode_envelope
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.locks import Enter
 from raftkit_core.types.operations import SpaceReport
 
 DISK_BYTES_PER_BYTE = 4
@@ -62,6 +64,7 @@ class WriteLimit:
         self._half_way = inf
         self._on_half_way: Callable[[], None] = lambda: None
         self.pause: Callable[[], RaftError] | None = None
+        self._pauses_locks = False
         self.isolation: Callable[[], RaftError] | None = None
         """The error of a node that does not serve its state. It could not give the result of a command."""
         self._quotas: list[Quota] = []
@@ -70,9 +73,11 @@ class WriteLimit:
         """Call ``callback`` when half of the reported space is used up, so that it is measured again."""
         self._on_half_way = callback
 
-    def set_pause(self, error: Callable[[], RaftError] | None) -> None:
-        """Refuse every new command of the application with ``error()``. None ends the pause."""
+    def set_pause(self, error: Callable[[], RaftError] | None, *, with_locks: bool = False) -> None:
+        """Refuse every new command of the application with ``error()``, and ``with_locks`` every new request for a
+        lock too, until None ends the pause."""
         self.pause = error
+        self._pauses_locks = error is not None and (with_locks or self._pauses_locks)
 
     def add_quota(self, quota: Quota) -> None:
         self._quotas.append(quota)
@@ -142,7 +147,8 @@ class WriteLimit:
     def bars(self, payload: bytes) -> RaftError | None:
         """The error of a pause, a divergence or a quota that keeps ``payload`` out of the log, whatever its size."""
         if (error := self.pause or self.isolation) is not None:
-            return None if self._new_command(payload) is None else error()
+            is_barred = self._new_command(payload) is not None or (self._pauses_locks and self._asks_for_lock(payload))
+            return error() if is_barred else None
         for quota in self._quotas:
             if quota.is_used_up() and self._needs(quota, payload):
                 return quota.error()
@@ -173,6 +179,12 @@ class WriteLimit:
         except Exception as error:  # refuse the write instead of stopping the leader
             self._errors.failed(self._machine, "frees_space", error, "commands that free space are refused too")
             return False
+
+    def _asks_for_lock(self, payload: bytes) -> bool:
+        envelope = decode_envelope(payload)
+        if envelope.machine != SYSTEM_MACHINE or self._system.sessions.remembers(envelope.session, envelope.serial):
+            return False
+        return isinstance(decode_system_command(envelope.body), Enter)
 
     def _new_command(self, payload: bytes) -> bytes | None:
         """The application's command in ``payload``. None for one of raftkit's own commands (sessions, locks), and for a

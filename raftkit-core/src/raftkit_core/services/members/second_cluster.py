@@ -43,15 +43,16 @@ class SecondCluster:
         return is_named and members.voter_ids == (self._engine.config.id,)
 
     async def check_sole_voter(self, *, pauses: bool) -> None:
-        """It refuses commands beside a later cluster, and beside another sole voter if each names the other."""
+        """It refuses commands and locks beside a later cluster, and beside another sole voter if each names the
+        other."""
         limit = self._core.write_limit
         asking = partial(Overloaded, "the node asks its peers before it accepts writes")
         if pauses:
-            limit.set_pause(asking)
+            limit.set_pause(asking, with_locks=True)
         for other in await self._ask(self._listed):
             is_mutual = other.expects_you and (self._has_seeds or MANAGED_TAG not in other.node.tags)
             if is_mutual or self._is_later(other):
-                return limit.set_pause(self._yield_to(other))
+                return limit.set_pause(self._yield_to(other), with_locks=True)
         if limit.pause is asking:
             limit.set_pause(None)
 
