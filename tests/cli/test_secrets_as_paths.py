@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from raftkit_core import open_raft
+from raftkit_core.config_file import parse_node_file
 from raftkit_core.errors import ConfigError, RaftError
 from raftkit_core.types.security import Security
 from raftkit_core.util.passwords import masked
@@ -164,3 +165,10 @@ def test_a_file_may_have_a_hexadecimal_name(raftkit):
     assert raftkit("token", "new", "app", "--role", "read", "--out", HEXADECIMAL, endpoint=None).exit_code == 0
     assert raftkit("context", "set", "a", "--token-file", HEXADECIMAL, endpoint=URL).exit_code == 0
     SyncClient(["https://127.0.0.1:1"], token_file=HEXADECIMAL)
+
+
+def test_settings_load_while_the_volume_with_their_credentials_is_not_mounted(tmp_path):
+    tokens = tmp_path / "secrets" / "raftkit" / "access-tokens-of-production"
+    assert parse_node_file(f"[security]\ntokens = {json.dumps(str(tokens))}").security.tokens == tokens
+    with pytest.raises(ConfigError, match="looks like a secret"):
+        parse_node_file(f'[security]\ntokens = "/{HEXADECIMAL[:20]}/{HEXADECIMAL[20:]}"')

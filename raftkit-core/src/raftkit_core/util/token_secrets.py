@@ -45,14 +45,13 @@ def refuse_secret_as_path(path: Path | str, setting: str) -> None:
 
 
 def refuse_cluster_secret_as_path(path: Path | str, setting: str, base: Path = Path()) -> None:
-    """The same for a cluster's secret: a long name without an extension, in no folder that exists. Use it only if the
-    file must exist, because a new one may be named so."""
-    folder = os.path.dirname(path)
-    is_in_a_folder = folder.strip("/") != "" and os.path.isdir(base / folder)
+    """The same for a cluster's secret: a long name without an extension, below no folder that exists. Use it only if
+    the file must exist, because a new one may be named so."""
+    is_in_a_folder = any(os.path.isdir(base / folder) for folder in Path(path).parents if folder.name)
     if re.fullmatch(r"[^.]{32,}", str(path)) and not is_in_a_folder and not os.path.exists(base / path):
         raise ConfigError(
             f"{setting} takes the name of a file, but there is none, and this looks like a secret",
-            hint="name a file; a cluster's secret goes into RAFTKIT_SECRET, or secret= in Python",
+            hint="name a file, and create its folder; a cluster's secret goes into RAFTKIT_SECRET, or secret=",
         )
 
 
