@@ -240,18 +240,39 @@ def test_beside_a_model_the_type_of_a_typed_dicts_base_would_be_lost():
     class Row(Valued[Decimal]):
         price: Price
 
-    with pytest.raises(TypeError, match="where Any is declared"):
-        store_of(Row).add(Row(value=Decimal("1.5"), price=Price(value=1)))
+    class Sheet(BaseModel):
+        row: Row
+
+    row = Row(value=Decimal("1.5"), price=Price(value=1))
+    for kind, value in (Row, row), (Sheet, Sheet(row=row)):
+        with pytest.raises(TypeError, match="where Any is declared"):
+            store_of(kind).add(value)
 
 
 def test_any_in_one_model_of_a_union_says_nothing_about_the_others():
     class Note(BaseModel):
         value: Any
 
-    store = store_of(Note | Price)
-    assert store.add(Price(value="1.5")).result() == Price(value=Decimal("1.5"))
+    class Lines(BaseModel):
+        lines: list[Note] | list[Price]
+
+    price = Price(value="1.5")
+    assert store_of(Note | Price).add(price).result() == price
+    assert store_of(Lines).add(Lines(lines=[price, price])).result().lines == [price, price]
     with pytest.raises(TypeError, match="where Any is declared"):
-        store.add(Note(value=Decimal("1.5")))
+        store_of(Note | Price).add(Note(value=Decimal("1.5")))
+
+
+def test_any_in_a_union_takes_a_record_that_is_no_model():
+    with pytest.raises(TypeError, match="where Any is declared"):
+        store_of(Amount[Decimal] | Any).add(Amount(Decimal("1.5")))
+
+
+def test_an_alias_of_a_generic_model_keeps_its_argument():
+    type Paged[T] = Page[T]
+
+    page = Page[Decimal](value="1.5")
+    assert store_of(Paged[Decimal]).add(page).result() == page
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ from raftkit_core.replicated.encoding.annotations import (
     without_variables,
 )
 from raftkit_core.replicated.encoding.datatypes import FROZEN_DICTS, cached, contains, type_info, types_in
-from raftkit_core.replicated.encoding.records import has_fields
+from raftkit_core.replicated.encoding.records import has_fields, record_type
 
 _KEPT_UNTYPED = (str, int, float, bool, bytes, None, type(None), Any)
 """A value of these types is read back as it was written, even if its type is not known."""
@@ -117,7 +117,7 @@ def _misread_alias(annotation: Any) -> _Problem | None:
     if isinstance(alias.__value__, TypeVar):
         return f"the type alias {alias.__name__} is only its parameter", "write that type itself", "write it so"
     used = getattr(alias.__value__, "__parameters__", ())
-    if len(used) < len(arguments) and all(isinstance(each, TypeVar) for each in used):
+    if len(used) < len(arguments) and all(isinstance(each, TypeVar) for each in used) and not _has_code(annotation):
         what = f"the type alias {alias.__name__} does not use all its parameters"
         return what, "remove the unused ones", f"write {shown(list(layers_of(annotation))[1])}"
     if len(used) != len(arguments) or alias.__value__[arguments] == list(layers_of(annotation))[1]:
@@ -127,6 +127,13 @@ def _misread_alias(annotation: Any) -> _Problem | None:
         f"declare them as {alias.__name__}[{', '.join(each.__name__ for each in used)}], and adapt its uses",
         f"write {shown(alias.__value__[arguments])}",
     )
+
+
+def _has_code(annotation: Any) -> bool:
+    """Whether the type has a model or another record with code, which raftkit reads without msgspec."""
+    classes = [class_of(each) for each, _ in _annotations_in(annotation)]
+    records = [record_type(each) for each in classes if isinstance(each, type)]
+    return any(record is not None and record.has_code for record in records)
 
 
 def _frozen_dict(annotation: Any, whole: Any) -> _Problem | None:
