@@ -8,8 +8,9 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
+from enum import StrEnum
 from pathlib import Path, PurePosixPath
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 
 import pydantic
 import pytest
@@ -261,6 +262,33 @@ def test_any_in_one_model_of_a_union_says_nothing_about_the_others():
     assert store_of(Lines).add(Lines(lines=[price, price])).result().lines == [price, price]
     with pytest.raises(TypeError, match="where Any is declared"):
         store_of(Note | Price).add(Note(value=Decimal("1.5")))
+
+
+def test_a_validator_may_give_an_untyped_value_its_class_beside_sets_and_text_enums():
+    class Size(StrEnum):
+        SMALL = "small"
+
+    class Article(BaseModel):
+        price: Annotated[Any, pydantic.BeforeValidator(Decimal)]
+        tags: set[str]
+        extra: dict[str, Any]
+        sold: int = 0
+
+    class Shop(Replicated, name="shop/1"):
+        articles: dict[int, Article]
+
+        @command
+        def add(self, article: Article) -> None:
+            self.articles[1] = article
+
+        @command
+        def sell(self) -> Article:
+            self.articles[1].sold += 1
+            return self.articles[1]
+
+    shop = rehearse(Shop)
+    shop.add(Article(price="1.5", tags={"new"}, extra={"size": Size.SMALL})).result()
+    assert shop.sell().result() == Article(price="1.5", tags={"new"}, extra={"size": "small"}, sold=1)
 
 
 def test_any_in_a_union_takes_a_record_that_is_no_model():
