@@ -19,7 +19,7 @@ from selftest.mutants.mutant import Patch, mutant
 @mutant("timer-is-not-checked", "safety", "runtime", profile="timers")
 def _(patch: Patch) -> None:
     """An entry fires the earliest timer, even if that is not due."""
-    take: Any = patch.set(Timers, "take", lambda self, fire, time_ms: take(self, fire, 2**62))
+    take: Any = patch.set(Timers, "take", lambda self, fire, time_ms, date_ms: take(self, fire, 2**62, date_ms))
 
 
 @mutant("timer-is-not-cancelled", "safety", "runtime", profile="timers")
