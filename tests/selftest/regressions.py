@@ -54,4 +54,5 @@ REGRESSIONS = (
     Regression("runtime", 37345616, "the others' terms stayed ahead of the restored node", "restores", seconds=30.0),
     Regression("runtime", 260842251, "an oracle wanted an alarm from a muted node", "upgrades", seconds=30.0),
     Regression("runtime", 889602980, "an oracle gave two probes with large frames too little time", seconds=30.0),
+    Regression("runtime", 10055, "an oracle blamed narrow links for a transfer after earlier faults", seconds=60.0),
 )

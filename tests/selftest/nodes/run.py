@@ -49,6 +49,7 @@ CLIENT_OPERATIONS = (
         {"put", "put_once", "get", "lease_get", "cas", "delete", "abandon", "put_counted", "count", "lock", "evict"}
     )
 )
+REPORT_SECONDS = 20
 CALM_SECONDS = 2.5
 """Seconds that the cluster keeps running after the faults have ended, if its recovery is not checked."""
 LEVEL_SWITCH_SECONDS = 10.0
@@ -152,8 +153,22 @@ class RuntimeRun:
         """The fault must be the only one, and the other voters must be a quorum."""
         sim = self.sim
         if not self.player.lost and len(self._last_voters()) >= 3:
+            await self._reports_of_earlier_faults_end()
             leader = await sim.eventually(sim.agreed, "V1 everybody holds the same")
             await LastingFault(sim, self.player, self.scenario.lasting, leader).check()
+
+    async def _reports_of_earlier_faults_end(self) -> None:
+        """For some probes after a fault of the leader's links has ended, followers still report it. The leader may
+        then step down for that fault."""
+        sim = self.sim
+        for seconds in range(REPORT_SECONDS):
+            statuses = [await sim.raft(node).status() for node in sim.running]
+            if not any(status.vitals.leader_fault for status in statuses):
+                if seconds:
+                    await asyncio.sleep(2)  # until the leader has heard that too
+                return
+            await asyncio.sleep(1)
+        raise AssertionError(f"V1 a fault of the leader is still reported after {REPORT_SECONDS} s; {sim.describe()}")
 
     async def _nothing_is_left(self) -> None:
         """S29: all tasks of all nodes have ended."""
