@@ -56,7 +56,7 @@ def test_tooz_takes_its_token_from_netrc(clients: Path, tmp_path: Path) -> None:
     token = new_token(tmp_path / "tokens", "tooz", "write")
     (tmp_path / "netrc").write_text(f"machine 127.0.0.1 login tooz password {token}\n")
     selection = (TOOZ[0], "-k", "test_get_lock_context or test_join_group")
-    with gateways(tmp_path / "nodes", flags=["--tokens", str(tmp_path / "tokens")]) as nodes:
+    with gateways(tmp_path / "nodes", flags=["--insecure", "--tokens", str(tmp_path / "tokens")]) as nodes:
         assert "passed" in run_suite(clients, tmp_path, nodes.ports[0], *selection, NETRC=str(tmp_path / "netrc"))
         with pytest.raises(AssertionError, match="Unauthorized"):
             run_suite(clients, tmp_path, nodes.ports[0], *selection, "-x")

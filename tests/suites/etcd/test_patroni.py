@@ -51,7 +51,7 @@ def orders(member: Member) -> list[str]:
 def test_the_standby_takes_over_and_hands_back(clients: Path, tmp_path: Path) -> None:
     token = new_token(tmp_path / "tokens", "patroni", "write")
     with (
-        gateways(tmp_path / "nodes", flags=["--tokens", str(tmp_path / "tokens")]) as nodes,
+        gateways(tmp_path / "nodes", flags=["--insecure", "--tokens", str(tmp_path / "tokens")]) as nodes,
         database(clients, nodes.ports, token) as (first, second),
     ):
         first.crash()

@@ -68,7 +68,7 @@ def test_patroni_and_tooz_share_a_cluster_and_are_kept_apart(clients: Path, tmp_
     tooz = new_token(tokens, "tooz", "write", prefixes=["/tooz/", "tooz/"])
     netrc.write_text(f"machine 127.0.0.1 login tooz password {tooz}\n")
     with (
-        gateways(tmp_path / "nodes", flags=["--tokens", str(tokens)]) as nodes,
+        gateways(tmp_path / "nodes", flags=["--insecure", "--tokens", str(tokens)]) as nodes,
         database(clients, nodes.ports, patroni) as (first, second),
     ):
         leader = nodes.leader(tooz)

@@ -39,7 +39,7 @@ class Site(ExitStack):
         self.kind = kind
         self.layout = OnPorts(folder, 3, "initial_cluster", lambda _: {"state_machine": MACHINES[kind]})
         for path in map(self.layout.file, self.layout.ids):
-            path.write_text(path.read_text() + '[security]\ntokens = "tokens"\n')
+            path.write_text(path.read_text() + '[security]\ntokens = "tokens"\ninsecure = true\n')
         self.admin = new_token(folder / "tokens", "ops", "admin")
         write_private(folder / "ops.token", self.admin)
         self.environment = os.environ | {
