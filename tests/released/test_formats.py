@@ -23,8 +23,11 @@ from raftkit_core.replicated.tracking.timers import TIMERS_FRAME, Timer
 from raftkit_core.testing.conformance.machine_case import meta_at, stream
 
 MARK = "# stored format"
-each_rules = pytest.mark.parametrize("rules", RULES)
 each_release = pytest.mark.parametrize("release", releases_since("0.1.15"))
+each_sample = pytest.mark.parametrize(
+    ("release", "rules"),
+    [(release, rules) for rules in RULES for release in releases_since("0.1.25" if rules == "dated" else "0.1.15")],
+)
 
 
 def recorded(release, name):
@@ -86,12 +89,11 @@ def test_a_class_is_described_in_the_released_words(release):
 
 
 @pytest.mark.slow
-@each_rules
-@each_release
+@each_sample
 async def test_calls_give_the_released_entries_hashes_and_snapshot(release, rules):
     today = await formats(rules)
     released = recorded(release, rules)
-    if release not in releases_since("0.1.24")[1:]:
+    if release not in releases_since("0.1.25"):
         as_before_dates(today, rules)
     if release == "0.1.15" and rules == "on-leader":
         for step in today["log"].values():
@@ -106,8 +108,7 @@ async def test_calls_give_the_released_entries_hashes_and_snapshot(release, rule
 
 
 @pytest.mark.slow
-@each_rules
-@each_release
+@each_sample
 async def test_a_follower_applies_the_released_log(release, rules):
     machine = new_machine(rules)
     released = recorded(release, rules)
@@ -118,8 +119,7 @@ async def test_a_follower_applies_the_released_log(release, rules):
 
 
 @pytest.mark.slow
-@each_rules
-@each_release
+@each_sample
 async def test_the_released_snapshot_is_restored(release, rules):
     machine = new_machine(rules)
     released = recorded(release, rules)
@@ -135,13 +135,12 @@ async def test_the_released_snapshot_is_restored(release, rules):
 
 
 def test_the_sample_has_every_form_of_effect():
-    sample = recorded(NEWEST, "on-leader")["log"]
+    sample = recorded(NEWEST, "on-leader")["log"] | {"dated": recorded(NEWEST, "dated")["log"]["plan for tomorrow"]}
     log = [effects.decode_effect(unquote_to_bytes(step["entry"])) for step in sample.values()]
     long = [each for each in log if isinstance(each, effects.Effect)]
     timers = [timer for each in long for _, timer in each.timers]
-    unreleased = {"date_ms"} if "0.1.24" in str(NEWEST) else set()
     for kind in (effects.Effect, effects.Assignment, Timer):
-        for field in set(kind.__struct_fields__) - unreleased:
+        for field in kind.__struct_fields__:
             assert any(getattr(each, field) for each in log + timers if isinstance(each, kind)), field
     assert None in timers
 
