@@ -7,8 +7,7 @@ from mixed_cluster import SEGMENTS, TODAY, Release, ready, start, started
 from old_version import RELEASES
 from waiting import eventually
 
-from raftkit_core.errors import Unreachable
-from raftkit_http import Client, SyncClient
+from raftkit_http import Client
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
@@ -37,22 +36,3 @@ async def test_an_old_peer_is_logged_once_and_stops_no_node(old_python, tmp_path
             await cluster.nodes["n3"].stop()
             start(cluster, "n3", Release(TODAY))
             assert not (await cluster.agreed()).diverged
-
-
-async def test_a_client_writes_nothing_to_an_old_node(python_0_1_21, tmp_path):
-    def write_blocking():
-        with SyncClient(cluster.addresses, timeout=3) as client:
-            client.kv_put("k", b"v")
-
-    with started(tmp_path, Release(python_0_1_21), storage=SEGMENTS) as cluster:
-        await ready(cluster)
-        async with Client(cluster.addresses, timeout=3) as client:
-            for write in client.kv_put("k", b"v"), asyncio.to_thread(write_blocking):
-                with pytest.raises(Unreachable, match=r"0\.1\.21 or older") as refused:
-                    await write
-                assert "upgrade the nodes first" in refused.value.hint
-        await cluster.nodes["n1"].stop()
-        start(cluster, "n1", Release(TODAY))
-        await ready(cluster)
-        async with Client(cluster.addresses, timeout=60) as client:
-            assert await client.kv_get("k") is None

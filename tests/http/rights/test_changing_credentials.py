@@ -204,7 +204,7 @@ async def test_the_status_and_a_metric_warn_before_a_token_expires(tmp_path):
         warning = f"soon expires on {now + timedelta(days=13):%Y-%m-%d %H:%M} UTC"
         assert (await node.ask("monitor", "GET", "/v1/status")).data["expiring_tokens"] == [expired, warning]
         assert (await node.ask("mine", "GET", "/v1/status")).data["expiring_tokens"] == []
-        assert [each.status.expiring_tokens for each in await node.raft.survey()] == [[]], "peers get the same reports"
+        assert [each.status.expiring_tokens for each in await node.raft.survey()] == [[expired, warning]]
         assert f"the token {warning}: rotate or revoke it" in (await node.raft.admin.health()).warnings
         lines = (await node.ask("monitor", "GET", "/metrics")).text.splitlines()
     found = {line.split('"')[1]: float(line.split()[1]) for line in lines if line.startswith("raftkit_token_expiry")}

@@ -107,7 +107,6 @@ def test_no_option_excuses_data_that_is_lost_by_an_open_without_a_sync(kit_of):
     kit = kit_of(planted("storage", mistake.edits))
     del kit.strict
     kit.syncs_at_open = False
-    kit.written_for = "0.1.19"
     assert run_kit(kit, only=lambda case: mistake.case in case)[0].outcome == "failed"
 
 
@@ -141,36 +140,6 @@ def test_a_leaked_socket_fails_one_case_that_can_be_waived(kit_of):
     assert 'waived_hooks = ("stuck_sockets",)' in failed.text
     kit.waived_hooks = ("stuck_sockets",)
     assert run_kit(kit, only=lambda case: case == failed.case)[0].is_not_shown
-
-
-@pytest.mark.parametrize(
-    "name", ["the file is not watched", "a closed loop keeps the lock", "a missing store has no reason"]
-)
-@pytest.mark.thorough(only="closed loop")
-def test_written_for_excuses_no_clause_of_the_newest_release(kit_of, name):
-    mistake = MISTAKES["storage"][name]
-    kit = kit_of(planted("storage", mistake.edits))
-    kit.written_for = "0.1.19"
-    assert run_kit(kit, only=lambda case: mistake.case in case)[0].outcome == "failed"
-
-
-def test_a_later_clause_fails_unless_written_for_excuses_it(kit_of):
-    class Later(kit_of(render("storage", NAMES))):
-        __module__ = "raftkit_core.testing.later"  # run_kit takes only raftkit's own cases
-
-        async def test_l1_of_a_later_release(self):
-            self._require_since("0.2.0", "it does more", "it does not")
-
-    def run():
-        return run_kit(Later, only=lambda case: "of_a_later_release" in case)[0]
-
-    assert run().outcome == "failed"
-    Later.written_for = "0.2.0"
-    assert run().outcome == "failed"
-    Later.written_for = "0.1.24"
-    result = run()
-    assert (Later.strict, result.is_not_shown) == (True, True)
-    assert "remove written_for" in result.text
 
 
 def test_a_sync_of_the_wal_file_works_beside_a_reader(kit_of):

@@ -29,7 +29,7 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
     source: int = 0
     """The hash of that class's source; 0 if it is unknown."""
     python: str = ""
-    """The minor version of Python, if every node runs the application's commands. Release 0.1.24 leaves it out."""
+    """The minor version of Python, if every node runs the application's commands."""
 
     def agrees_with(self, other: CodeLevels, level: int) -> bool:
         """Whether both define ``level`` alike."""

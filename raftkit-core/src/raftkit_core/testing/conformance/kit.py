@@ -79,10 +79,6 @@ class ConformanceKit:
     """Set it to True if the adapter writes only to files below ``folder``, through Python's ``os`` or
     ``sqlite3.connect``. Then the kit simulates power losses, and crashes in the middle of a write.
     """
-    written_for: str | None = None
-    """A release of raftkit, such as ``"0.1.24"``. A violation of what a later release has added to the contract then
-    does not fail its case, even with ``strict``, but is reported as not shown. By default, the whole contract counts.
-    """
     strict: bool = False
     """Set it to True to fail each case that applies to the adapter but lacks its hook. A case that this computer cannot
     run is still reported as not shown.
@@ -185,13 +181,6 @@ class ConformanceKit:
                 if (self.folder / "new").exists():
                     raise
         assert loss is None, loss
-
-    def _require_since(self, release: str, what: str, fault: str | None) -> None:
-        """Assert that there is no ``fault``, unless the adapter is older than ``release``, which has added ``what``."""
-        __tracebackhide__ = True
-        if fault is not None and self.written_for is not None and _numbers(self.written_for) < _numbers(release):
-            not_shown(f"that {what}, because {fault}; fix that, and remove written_for")
-        assert fault is None, fault
 
     @contextmanager
     def _life(self) -> Iterator[Callable[[], None]]:
@@ -409,10 +398,6 @@ def same_bytes(found: bytes, expected: bytes) -> bool:
     In CI, pytest would explain a difference byte by byte, which takes minutes for a snapshot.
     """
     return found == expected
-
-
-def _numbers(release: str) -> list[int]:
-    return list(map(int, re.findall(r"\d+", release)))
 
 
 __all__ = ["ConformanceKit", "PowerSwitch"]
