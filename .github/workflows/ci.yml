@@ -17,7 +17,7 @@ jobs:
     outputs:
       list: ${{ steps.choose.outputs.list }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: choose
         run: |
           case $GITHUB_EVENT_NAME in
@@ -41,16 +41,16 @@ jobs:
       options: --init --privileged # the tests of real faults mount disks and make network namespaces
     steps:
       - run: apt-get update -qq && apt-get install -qq bzip2 procps
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the tests install earlier releases from the history
       - run: git config --system --add safe.directory '*'
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: .ci/${{ matrix.command }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.command }}
           path: sim-failures
@@ -67,6 +67,6 @@ jobs:
     env:
       PYTHONUTF8: "1" # the tests read the project's own files
     steps:
-      - uses: actions/checkout@v4
-      - uses: astral-sh/setup-uv@v5
+      - uses: actions/checkout@v7
+      - uses: astral-sh/setup-uv@v10.4.2
       - run: uv run pytest --quiet --part default --part laptops
