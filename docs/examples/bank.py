@@ -1,7 +1,5 @@
 """A bank: accounts, transfers, and a rule that money is neither made nor lost."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.errors import CommandRejected

@@ -4,8 +4,6 @@ Small on purpose, and slow once the log has grown; but it keeps every clause of 
 conformance kit proves.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

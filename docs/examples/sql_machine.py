@@ -5,8 +5,6 @@
 It began as the package of ``raftkit plugins new state-machine``. ``sql_rules.py`` says what the SQL may do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

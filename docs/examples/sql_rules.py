@@ -17,8 +17,6 @@ Queries end after 5 seconds, and a result may have 512 KiB. Foreign keys are not
 fail the whole batch. Rowids and the order of triggers are state that a plain dump loses, so snapshots keep both.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing

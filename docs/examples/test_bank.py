@@ -1,7 +1,5 @@
 """The bank under faults: five nodes, a minute of crashes, partitions and slow disks, in a few seconds."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

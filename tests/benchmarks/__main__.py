@@ -1,7 +1,5 @@
 """Measure every published figure, and print them as Markdown."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -7,8 +7,6 @@ best; with ``--durable`` it is in SQLite. ``--brief`` measures for a tenth of th
 it works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

@@ -3,8 +3,6 @@
 uv run --directory tests python -m benchmarks.bench_beside_writes [--load NAME]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import subprocess

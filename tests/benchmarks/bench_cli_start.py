@@ -6,8 +6,6 @@
 fails for nothing: figures depend on the machine. What keeps the start quick is asserted in ``tests/cli``.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

@@ -5,8 +5,6 @@ other work of the machine than rates do. ``--cpu`` measures only CPU time and ba
 Needs Linux, uvloop and ``h2load``; counting system calls needs ``perf`` and the right to use it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ learn of a commit with the next append, as they mostly do.
 Prints microseconds inside the three engines per committed entry, for batches of 1, 64 and 256.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -6,8 +6,6 @@ The phases alternate in slices of one run, and all three nodes check at once. A 
 The goal is below 1.2 times. It takes about ten minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

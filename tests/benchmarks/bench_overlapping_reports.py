@@ -6,8 +6,6 @@ Target: no election with the default timeouts, and memory that does not keep gro
 leaves its rows in a reference cycle, and the target does not apply.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import mmap

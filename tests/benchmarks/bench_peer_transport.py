@@ -11,8 +11,6 @@ system that paces (``sysctl net.ipv4.tcp_congestion_control`` says bbr) its pipe
 again without that, while a ping-pong is hardly ever paced.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -3,8 +3,6 @@
 ``python -m benchmarks.bench_plugin_secret [TURNS]``
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import statistics

@@ -6,8 +6,6 @@ redis-py with hiredis to one server with ``appendfsync always``, in turns, so th
 Prints medians of a write and the ratios; the budget is 1.5.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

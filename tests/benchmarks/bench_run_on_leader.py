@@ -9,8 +9,6 @@ memory. It then deletes 100,000 keys in one command. Steps are in CPU time of al
 counts and other processes do not.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import ctypes

@@ -6,8 +6,6 @@ Target: at most 64 MiB over idle in each process, no stall of a loop above 20 ms
 the loop's own CPU time: what is above it in ``stall`` was waiting for a processor.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

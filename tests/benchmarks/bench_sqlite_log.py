@@ -6,8 +6,6 @@ loop's transaction run on aiosqlite's thread: what no adapter on aiosqlite can g
 so that a slow moment of the disk hits each. Prints the median time of a transaction and the ratios; the budget is 1.5.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sqlite3

@@ -1,7 +1,5 @@
 """The tutorial's box office on three nodes. A ``boxoffice`` on ``PYTHONPATH`` takes the place of this checkout's."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import AbstractAsyncContextManager

@@ -4,8 +4,6 @@ The signal ``SIGRTMIN + n`` selects ``PHASES[n]``. The checks and their pauses a
 selected stops between two steps, and later goes on from there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import runpy

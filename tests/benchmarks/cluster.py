@@ -1,7 +1,5 @@
 """Clusters of three processes: of ``raftkit node run``, or of programs that embed a node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

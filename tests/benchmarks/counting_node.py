@@ -3,8 +3,6 @@
 The Unix socket ``PID.counts`` in the current folder answers each connection with the counts as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

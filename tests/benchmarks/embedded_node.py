@@ -1,7 +1,5 @@
 """A program that embeds a node, and measures from inside it. Run it with :func:`embedded_nodes`."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

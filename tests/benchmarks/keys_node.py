@@ -1,7 +1,5 @@
 """A program with one or more embedded nodes, for ``cases/many_keys.py``. It also runs on commits without leases."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """How figures are taken: closed loops of callers, contenders in turns, and what processes use."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import mmap

@@ -3,8 +3,6 @@
 A run replaces the conditions and the table of its case, and keeps all other text.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 ``Streaming`` has a state of any size without holding it: chunks are made from the position, and checked by it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """A program that embeds a node of :class:`Shop`, and measures how soon a waiting caller learns of a write."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

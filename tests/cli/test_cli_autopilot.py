@@ -1,7 +1,5 @@
 """``raftkit autopilot``, ``cluster init --discover``, and what the other subcommands say about autopilot."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

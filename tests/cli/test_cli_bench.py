@@ -1,7 +1,5 @@
 """``raftkit bench`` and ``raftkit check perf``, against a fake cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

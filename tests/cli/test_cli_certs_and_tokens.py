@@ -1,7 +1,5 @@
 """Certificates and tokens from the command line: what is written, where to, and what is never shown."""
 
-from __future__ import annotations
-
 import json
 import ssl
 from datetime import datetime, timedelta

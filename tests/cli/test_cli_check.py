@@ -1,7 +1,5 @@
 """``raftkit check`` records a history against a fake cluster, checks it, and keeps it if it fails."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``raftkit recover --choose``: the best survivor among running and stopped nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

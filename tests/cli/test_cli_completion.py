@@ -1,7 +1,5 @@
 """Shell completion of subcommands, options, nodes, contexts and keys."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

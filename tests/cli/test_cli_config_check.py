@@ -1,7 +1,5 @@
 """``raftkit config check`` shows the effective settings without starting a node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

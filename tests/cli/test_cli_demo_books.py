@@ -1,7 +1,5 @@
 """The demo counts a write as acknowledged only after its response, and a missing key as lost."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

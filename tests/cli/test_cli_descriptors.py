@@ -1,7 +1,5 @@
 """A node raises its limit of open files."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

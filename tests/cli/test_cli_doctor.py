@@ -1,7 +1,5 @@
 """``raftkit doctor`` reports each problem with a hint, and runs the checks of plugins."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What the command line says when a command ends before its work is done."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

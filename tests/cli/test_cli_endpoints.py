@@ -1,7 +1,5 @@
 """Endpoints come from the first of: -e, RAFTKIT_ENDPOINTS, the current context, ./raftkit.toml, the default."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

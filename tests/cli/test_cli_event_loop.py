@@ -3,8 +3,6 @@
 What needs uvloop skips without it: ``uv run --group fast pytest -m process -n 0 tests/cli/test_cli_event_loop.py``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

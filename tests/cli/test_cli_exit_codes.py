@@ -1,7 +1,5 @@
 """The exit status and message of every error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The help of every command: whole summaries, examples that parse, and 80 columns."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import shlex

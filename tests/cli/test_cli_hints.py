@@ -1,7 +1,5 @@
 """Following a hint that changes data, word for word, repairs the situation that caused it. Run with ``-m process``."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``raftkit status`` shows who holds what and who waits."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An idle cluster of processes syncs and writes nothing."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

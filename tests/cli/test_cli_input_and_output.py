@@ -1,7 +1,5 @@
 """Oversized input is refused with a message that names the limit. Operating system errors are not reported as bugs."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The help and simple commands start quickly, because they import only what they need."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Leases, ranges, conditions, export and import from the command line, against a real node."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

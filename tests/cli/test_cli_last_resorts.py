@@ -1,7 +1,5 @@
 """Lost nodes and lost majorities with real processes, as in operate/members.md and operate/backup.md."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The folder of a local cluster keeps its settings, and a reused pid is not taken for a node."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """``raftkit lock`` and ``raftkit elect``: the command runs under the lock, and never longer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """``raftkit node init``: a folder for each machine, with which a node can start as it is."""
 
-from __future__ import annotations
-
 import configparser
 import os
 import re

@@ -1,7 +1,5 @@
 """A node logs each change of state once, in one line."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

@@ -1,7 +1,5 @@
 """``raftkit plugins show, trace, check`` and the traces of other subcommands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

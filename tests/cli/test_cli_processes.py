@@ -1,7 +1,5 @@
 """The command line with real node processes: run with ``-m process``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

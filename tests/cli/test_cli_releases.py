@@ -1,7 +1,5 @@
 """``raftkit status`` during an upgrade: versions, levels, and which node keeps a level down."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_cli.remote.releases import release_lines, version_words

@@ -1,7 +1,5 @@
 """What a node tells systemd, received as systemd does: by a datagram socket named in ``NOTIFY_SOCKET``."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

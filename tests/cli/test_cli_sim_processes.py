@@ -1,7 +1,5 @@
 """Ctrl-C on ``python tests/selftest`` reports the progress and leaves no process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

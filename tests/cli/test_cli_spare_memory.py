@@ -1,7 +1,5 @@
 """A node returns memory after its work, not during it."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

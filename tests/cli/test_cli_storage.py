@@ -1,7 +1,5 @@
 """``raftkit storage``, ``snapshot`` and ``recover`` on the stores of stopped nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sqlite3

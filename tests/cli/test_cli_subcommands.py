@@ -1,7 +1,5 @@
 """The requests that the subcommands send to the fake cluster, and the output that they print."""
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

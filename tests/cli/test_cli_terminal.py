@@ -1,7 +1,5 @@
 """Narrow terminals, encodings without Unicode, and users without a home folder."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Nodes behind a real nginx, configured as ``docs/reference/api.md`` says."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import json

@@ -1,7 +1,5 @@
 """Frame connections deliver whole frames and use bounded buffers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

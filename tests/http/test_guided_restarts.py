@@ -4,8 +4,6 @@ The first node is due while the disk of another hangs, and the second while the 
 overlooks either leaves one sound voter, and the writes stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Three real nodes are restarted one by one during writes, without errors or lost data."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

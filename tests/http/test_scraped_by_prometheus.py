@@ -1,7 +1,5 @@
 """A real Prometheus scrapes three real nodes, configured as ``docs/operate/monitoring.md`` says."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

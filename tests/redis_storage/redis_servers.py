@@ -1,7 +1,5 @@
 """Runs real Redis servers for tests. Each server has its own port and folder, and is stopped by its pid."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

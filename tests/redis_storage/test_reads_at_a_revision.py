@@ -1,8 +1,6 @@
 """On the memory, SQLite and Redis machines, a read at a revision equals a model's state of that time, also while
 entries are applied. ``--seeds 0:100`` runs more seeds."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """The conformance kit, run on every Redis server found. Redis-specific faults are tested in the other files here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """``raftkit storage erase``: a node whose log or state is in Redis starts empty afterwards."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Faults of servers, connections and operators on an open or closed Redis log (claims R1 to R11)."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Hints for a server with data, followed word for word: after ``kill -9`` and a restart every key is still there."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

@@ -1,7 +1,5 @@
 """``redis-kv`` beyond the conformance kit: faults that only a separate server can cause."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The conformance kit for state machines, run for ``redis-kv`` on every Redis server found."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

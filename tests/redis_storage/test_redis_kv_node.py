@@ -1,7 +1,5 @@
 """``redis://`` and ``redis-kv://`` under a whole node."""
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Redis-specific tests of the log storage contract, on every server found."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

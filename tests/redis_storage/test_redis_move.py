@@ -1,7 +1,5 @@
 """What the commands for stopped nodes must heed with Redis alone: claims, and the files that detect lost writes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Tests that need no server: the entry point, options, stored formats, and the detection of dead holders."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

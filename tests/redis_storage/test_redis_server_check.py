@@ -1,7 +1,5 @@
 """A server that may lose confirmed writes is refused at open, and the error names the setting to change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``rediss://`` over real TLS: a proxy with a certificate stands before the server."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import asynccontextmanager, nullcontext

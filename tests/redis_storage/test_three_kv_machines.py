@@ -1,7 +1,5 @@
 """The memory, SQLite and Redis machines give equal results, events, snapshots and digests for random commands."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

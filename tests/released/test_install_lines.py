@@ -1,8 +1,6 @@
 """The commands of README.md and docs/install.md work as written, and install our files even if the index offers a
 higher version."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

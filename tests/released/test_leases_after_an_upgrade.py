@@ -1,7 +1,5 @@
 """The step to level 3 of ``kv/1``, with processes of the released versions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

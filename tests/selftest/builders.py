@@ -4,8 +4,6 @@ Unless stated otherwise, each node's store id (the id of its stored data) is the
 Times are in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

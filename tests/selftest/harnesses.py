@@ -3,8 +3,6 @@
 The module also lists the events that must occur in a series of simulations for it to count as thorough.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set
 from typing import Any, Protocol
 

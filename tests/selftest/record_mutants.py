@@ -1,7 +1,5 @@
 """Measures which seeds find each mutant, and records them beside the catalogue of the simulator."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

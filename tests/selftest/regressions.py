@@ -4,8 +4,6 @@ If the code that generates faults and operations from a seed changes, a seed may
 that must stay covered have a test or a mutant as well. None of these seeds has quiet periods.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 

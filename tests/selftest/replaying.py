@@ -1,7 +1,5 @@
 """Saves a scenario (the timed faults and operations of a simulation) as JSON in a pytest file, and replays it."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 

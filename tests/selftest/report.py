@@ -1,7 +1,5 @@
 """The result of simulating one seed, in the same form for bare Raft engines and for whole nodes."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

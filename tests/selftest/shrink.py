@@ -7,8 +7,6 @@ single actions, and settings.
 A shorter scenario is kept if ``fails`` returns true for it. Results are cached, and ``width`` candidates run at a time.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

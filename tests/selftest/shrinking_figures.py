@@ -3,8 +3,6 @@
 uv run --directory tests python -m selftest.shrinking_figures [--ring runtime] [--every 4] [--seconds 45] [--runs 200]
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 

@@ -4,8 +4,6 @@ Start it in ``tests/`` with ``python -m selftest.worker``. It ends at the end of
 in such processes, each with its own seed for Python's ``hash``.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """``sqlite:`` refuses damaged or foreign files, says why, and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """``Database`` runs jobs in aiosqlite's thread, in the order of the calls."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """``sqlite:`` and ``sqlite-kv:`` under whole nodes: write, restart, install a snapshot, purge, find the same state."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """``sqlite-kv`` reads no more than a query needs, also while keys come and go."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from random import Random
 

@@ -1,7 +1,5 @@
 """After random batches, restarts and cancellations, the log always equals a model that is a plain list."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``sqlite:`` URLs and their options, as a user writes them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """``sqlite:`` across processes: the lock, killed processes, and programs that fail with a store open."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

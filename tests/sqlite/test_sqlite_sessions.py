@@ -1,7 +1,5 @@
 """Client sessions survive restarts of a node with a durable machine, because the machine's transaction saves them."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

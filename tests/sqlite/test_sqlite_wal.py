@@ -1,7 +1,5 @@
 """Damage in the write-ahead log is refused, a torn end is recovered, and no healthy store is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

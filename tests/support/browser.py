@@ -1,7 +1,5 @@
 """A headless Chromium, driven by the W3C WebDriver protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,7 +1,5 @@
 """Shared by tests of whole clusters: the names of three nodes, both leader-id modes, writers."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A counter state machine for tests: a command that is lost or applied twice shows in the total."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.errors import CommandRejected

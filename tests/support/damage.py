@@ -1,7 +1,5 @@
 """Helpers that corrupt the data on an in-memory disk."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

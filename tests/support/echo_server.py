@@ -1,7 +1,5 @@
 """An HTTP server that echoes the request body, and helpers that send raw requests to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

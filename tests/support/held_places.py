@@ -1,7 +1,5 @@
 """Holders and waiters for the tests of status displays."""
 
-from __future__ import annotations
-
 from raftkit_core import Raft
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.operations import AcquireLock, OpenSession

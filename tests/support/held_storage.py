@@ -4,8 +4,6 @@ Writes to the log wait while the node's folder has the file ``log.hold``, and wr
 ``snapshot.hold``. A write that waits creates ``log.held`` or ``snapshot.held``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

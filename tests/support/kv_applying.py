@@ -1,7 +1,5 @@
 """Applies commands to a memory machine and its watch buffer, without a node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """What every ``kv/1`` machine must do with transactions, under a whole node."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Nodes in this process and a proxy that breaks connections, for the tests of the client library."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Helpers for tests of misuse: blocking the event loop, an instrument that notes stalls, calls with a time limit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Any

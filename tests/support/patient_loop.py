@@ -6,8 +6,6 @@ clock advances by the time it *waits*, up to the intended timeout, and only a li
 It shows less time than has really passed, never more. The nodes' clock follows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import time

@@ -1,7 +1,5 @@
 """Two nodes that talk over loopback, for the tests of the peer transport."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

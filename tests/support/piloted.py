@@ -1,7 +1,5 @@
 """A cluster in memory whose nodes are started with ``join``, for the tests of autopilot."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Every process started here is stopped by its pid, whatever happens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The etcd gateway of a node in this process. tests/suites/etcd/ compares its ordinary responses with those of etcd."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -1,7 +1,5 @@
 """Helpers for tests of client sessions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from counting import Counter

@@ -1,7 +1,5 @@
 """An application in several releases, for tests of upgrades."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """Reads of the log's tail, compared with a model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """The clock of a node, passed as an argument. The runtime reads time nowhere else."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The check of a node's Redis server for ``raftkit doctor``. It reads the server's settings, and no key."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftkit_core.errors import RaftError

@@ -5,8 +5,6 @@ and starts empty if there is none, even if its RDB file has data. ``CONFIG REWRI
 is killed before its first append-only file is complete.
 """
 
-from __future__ import annotations
-
 from raftkit_core.errors import StorageError
 
 REBUILD_STATE = (

@@ -7,8 +7,6 @@ reboot since, or by a lock in the node's folder. Otherwise the operator must con
 case a holder that still runs can no longer write.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 import socket

@@ -1,7 +1,5 @@
 """The connection of a ``redis-kv`` state machine: the names of its Redis keys, and its exclusive ownership of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 ``raftkit_core.kv.table`` says what the rows mean.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from math import inf

@@ -1,7 +1,5 @@
 """``RaftLogStorage`` on one Redis server. The contract is in ``raftkit_core.storage.interface``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkit_core.errors import StorageCorrupt, StorageError, StoreLostWrites, rejoin_hint

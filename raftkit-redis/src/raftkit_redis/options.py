@@ -1,7 +1,5 @@
 """Options of a ``redis://`` URL, checked before connecting."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

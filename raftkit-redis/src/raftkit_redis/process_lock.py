@@ -5,8 +5,6 @@ new container, where a process id proves nothing. This works only with the same 
 restarted since.
 """
 
-from __future__ import annotations
-
 import os
 
 from raftkit_core.errors import StorageError, StorageLocked

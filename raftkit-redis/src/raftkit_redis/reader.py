@@ -1,7 +1,5 @@
 """A second connection for reads, so that they do not wait for writes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -25,8 +25,6 @@ another program), ``FENCED`` (another handle holds it; holder and epoch), ``GONE
 (another sequence number than expected; that number), ``DAMAGED``, ``GAP``, ``TERM``, ``HELD``, ``CHANGED``, ``ABSENT``.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 

@@ -1,7 +1,5 @@
 """Turns redis-py's exceptions into raftkit's."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

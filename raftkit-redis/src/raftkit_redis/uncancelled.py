@@ -1,7 +1,5 @@
 """Protects work from cancellation of its caller, because commands sent to Redis take effect anyway."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

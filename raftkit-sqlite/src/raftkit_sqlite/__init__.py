@@ -3,8 +3,6 @@
 Names are resolved on first use, so that loading the plugin does not load the database driver.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftkit_core.util.lazy import lazy_names

@@ -4,8 +4,6 @@ One transaction could need as much room in the write-ahead log as the table has 
 of a large table take turns with the node's writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Every page reports the number of keys in its range, and SQLite counts by visitin
 of an earlier range. Its count is the earlier one, plus the keys created since, minus those deleted or left out.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from typing import NamedTuple

@@ -5,8 +5,6 @@ If a restart has failed, new queries wait until the running ones have ended and 
 of single keys go on meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raftkit_sqlite.database import Database

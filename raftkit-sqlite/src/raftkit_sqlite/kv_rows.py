@@ -3,8 +3,6 @@
 ``raftkit_core.kv.table`` says what the rows mean.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Generator, Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ fraction of a millisecond and happens in the caller's thread, so that the view s
 call. All further reading is done in a separate thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence

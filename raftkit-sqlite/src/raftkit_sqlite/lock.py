@@ -1,7 +1,5 @@
 """The lock on a database file, and what its lock file records about SQLite's write-ahead log."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TypeAlias
 from zlib import crc32

@@ -11,8 +11,6 @@ running or may have been cut short.
 A checkpoint overwrites the evidence, and SQLite runs one when it closes. So a finding is kept in the lock file too.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Options of a ``sqlite:`` URL."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -4,8 +4,6 @@ SQLite has no checksums in the database file. Each row has a CRC-32 of its conte
 index or key), so that a row from another store or index is detected like a flipped bit.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from itertools import count

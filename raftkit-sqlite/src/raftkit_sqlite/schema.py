@@ -3,8 +3,6 @@
 A store is created under another name and renamed when it is complete, so a crash leaves no partial store.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Mapping, Sequence

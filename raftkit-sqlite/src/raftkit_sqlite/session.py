@@ -4,8 +4,6 @@ This file does not use asyncio. :class:`Session` owns the connection's state, so
 partly changed.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress

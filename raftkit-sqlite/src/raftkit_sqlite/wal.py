@@ -14,8 +14,6 @@ the frames before that sync must be intact.
 The format: https://sqlite.org/fileformat2.html#the_write_ahead_log
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Generator, Iterator

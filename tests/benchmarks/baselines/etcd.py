@@ -1,7 +1,5 @@
 """Three members of etcd with their defaults, called from Python with aetcd, and natively with h2load."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

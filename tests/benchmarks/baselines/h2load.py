@@ -1,7 +1,5 @@
 """h2load: a client in C++ for HTTP and gRPC that leaves nearly all of the processor to the servers."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import tempfile

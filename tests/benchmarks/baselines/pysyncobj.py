@@ -3,8 +3,6 @@
 It has no journal: PySyncObj 0.3.17 does not sync it, so a journal would promise no more than memory does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Redis servers: one with its defaults, or three that sync every write."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Writes, reads and locks: raftkit through its shipped clients, etcd from Python, and etcd from a native client."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -4,8 +4,6 @@ In a turn, the callers of one side hold seats for a while, pay for all of them, 
 A *sale* is one of each of these four. Every result is checked, and in the end each server must have all sales.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """The recipes beside Redis, from one Python process. ``WAITAOF`` needs Redis 7.2 or newer on the ``PATH``."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

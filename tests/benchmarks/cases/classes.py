@@ -1,7 +1,5 @@
 """A method of a replicated class that sets a key of a dict, called in the leader's process: beside PySyncObj."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from ..baselines.pysyncobj import FOR_MANY, FOR_ONE, pysyncobj_nodes

@@ -3,8 +3,6 @@
 All figures are CPU time. This case needs no server, so it also runs alone: ``python -m benchmarks.cases.containers``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics

@@ -1,7 +1,5 @@
 """Many idle Raft groups: each of three processes has a node of every group, with its own log, at one address."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Three nodes with 1 GiB in ``sqlite-kv``: disk, memory and a start, after a backup and after a member's absence."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Three durable nodes with many keys in ``kv``: memory, a restart, and writes while a snapshot is built."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

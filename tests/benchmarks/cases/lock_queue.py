@@ -1,7 +1,5 @@
 """A lock for which many clients wait: how long it stays free between two holders, and what a waiter costs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

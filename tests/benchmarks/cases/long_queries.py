@@ -3,8 +3,6 @@
 Target: at most 3 times. For scans of many small sets, that is only an aim.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 from dataclasses import dataclass

@@ -5,8 +5,6 @@
 commit instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """Thousands of watches: what idle ones cost other callers, and how soon they resume after a failover."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

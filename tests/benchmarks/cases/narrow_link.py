@@ -1,7 +1,5 @@
 """A follower behind a narrow link catches up after a burst of writes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """A cluster of ``raftkit node run``: what its options give, what it costs when idle, and how it recovers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

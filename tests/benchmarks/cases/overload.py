@@ -1,7 +1,5 @@
 """Acknowledged against offered load. The three nodes share one core, and the callers have another."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

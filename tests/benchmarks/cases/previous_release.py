@@ -1,7 +1,5 @@
 """CPU time relative to the previous release, whose processes take turns with these. It needs the git history."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

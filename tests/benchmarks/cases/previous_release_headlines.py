@@ -1,7 +1,5 @@
 """CPU time relative to the previous release for the main figures, a lone read of a key, and many watchers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

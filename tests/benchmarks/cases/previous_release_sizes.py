@@ -1,7 +1,5 @@
 """CPU time relative to the previous release, for work that cannot be cut into short turns: both do it at once."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A class with many records, in the recommended form: its commands, a scan, and what a large state costs."""
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 import time

@@ -3,8 +3,6 @@
 All figures are CPU time. This case needs no server: ``python -m benchmarks.cases.topics_and_pages``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics

@@ -1,7 +1,5 @@
 """Many watchers, and reads of many keys, beside etcd from Python."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Concurrent changes of the tokens file do not undo each other, and its lines keep a token's restrictions."""
 
-from __future__ import annotations
-
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """``Config`` refuses what cannot work, by the name of the field; limits hold at their edges."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

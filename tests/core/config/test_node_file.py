@@ -1,7 +1,5 @@
 """``raftkit.toml``: valid settings, and the error for each kind of mistake."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Durations and sizes as text."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.types.units import parse_duration_ms, parse_duration_s, parse_size_bytes

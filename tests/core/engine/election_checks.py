@@ -1,7 +1,5 @@
 """Helpers for tests of elections: they build a voter or a candidate."""
 
-from __future__ import annotations
-
 from raftkit_core.engine.commands import Respond
 from raftkit_core.engine.engine import Engine
 from raftkit_core.types.log_id import LogId

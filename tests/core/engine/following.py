@@ -1,7 +1,5 @@
 """Helpers that build a follower in a three-node cluster, with a log that spans several terms."""
 
-from __future__ import annotations
-
 from raftkit_core.engine.engine import Engine
 from selftest.builders import engine_with, log_id, membership, store_of, vote
 

@@ -1,7 +1,5 @@
 """Helpers that build the leader of a three-node cluster and let a test play its peers."""
 
-from __future__ import annotations
-
 from raftkit_core.engine.commands import Command, Replicate
 from raftkit_core.engine.engine import Engine
 from raftkit_core.types.log_id import LogId

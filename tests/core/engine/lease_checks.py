@@ -1,7 +1,5 @@
 """Helpers for tests of leases: a leader that gets responses at chosen times, and a follower."""
 
-from __future__ import annotations
-
 from raftkit_core.engine.commands import Command, Respond
 from raftkit_core.engine.engine import Engine
 from raftkit_core.types.membership import Membership

@@ -1,7 +1,5 @@
 """Helpers for tests in which a follower receives a snapshot."""
 
-from __future__ import annotations
-
 from core.engine.following import LEADER, ME
 from raftkit_core.engine.engine import Engine
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse

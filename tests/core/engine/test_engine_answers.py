@@ -1,7 +1,5 @@
 """A leader handles late, repeated and conflicting answers of its peers."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.leading import BLANK, ZERO, ack, answer, lagging, leading, targets, write

@@ -1,7 +1,5 @@
 """A follower behaves the same whether an append carries its entries as columns or as a list."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

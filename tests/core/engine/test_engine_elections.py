@@ -1,7 +1,5 @@
 """Initialization and campaigns."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.election_checks import LAST, MINE, THREE, ZERO, ask, candidate, refused, voter

@@ -1,7 +1,5 @@
 """What a follower appends, truncates and commits (Raft paper, section 5.3)."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.following import LEADER, ME, THREE, ZERO, following

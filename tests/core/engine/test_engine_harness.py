@@ -1,7 +1,5 @@
 """Several engines in a seeded simulation, with their disks checked after every step."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Installing a snapshot."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.following import LEADER, ME, THREE, following

@@ -1,7 +1,5 @@
 """The state of log IO, compared with a disk that replays every write."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """How much of its log a leader keeps for a peer that is behind."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Leases: when votes are refused, and how long a leader may lead without answers."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.lease_checks import LEADER, THREE, ZERO, ask, following, heard, leading

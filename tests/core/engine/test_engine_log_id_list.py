@@ -1,7 +1,5 @@
 """The compact list of log ids, compared with a plain list."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

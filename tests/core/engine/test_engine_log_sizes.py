@@ -1,7 +1,5 @@
 """The estimated size of the log after an index."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Membership changes: from the request to the next configuration."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.engine.commands import AppendInputEntries, Commit, RebuildReplicationStreams

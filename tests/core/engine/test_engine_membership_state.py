@@ -1,7 +1,5 @@
 """Committed and effective membership, compared with a log that keeps all of them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

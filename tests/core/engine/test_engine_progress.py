@@ -1,7 +1,5 @@
 """What a leader knows of one peer; probing always finds the last matching entry."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Quorum positions, compared with brute force over all subsets."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -1,7 +1,5 @@
 """A leader confirms reads by a round of heartbeats or by its lease."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.lease_checks import NOOP, ZERO, following, heard, leading, read

@@ -1,7 +1,5 @@
 """Replication and commits: complete lists of engine commands, commit notices, heartbeats."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.leading import BLANK, LEADING, THREE, ZERO, ack, answer, lagging, leading, write

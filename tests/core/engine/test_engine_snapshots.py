@@ -1,7 +1,5 @@
 """Building snapshots, and purging the log before them."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

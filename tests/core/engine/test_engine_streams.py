@@ -1,7 +1,5 @@
 """Replication to each peer: the limit of requests in flight, probes, snapshots, and how replication ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.leading import BLANK, THREE, ZERO, ack, answer, lagging, leading, targets, write

@@ -4,8 +4,6 @@
 be sent only while that vote is still the node's.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.engine.commands import (

@@ -1,7 +1,5 @@
 """Which writes are appended: limits, conditions, and the leader's role."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.engine.leading import BLANK, LEADING, THREE, ZERO, ack, leading, write

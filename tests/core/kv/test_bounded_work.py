@@ -1,7 +1,5 @@
 """The work and memory of a command, a query or a watch follow its result, not the data that it passes over."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from itertools import count

@@ -1,7 +1,5 @@
 """Embedded nodes and remote clients accept and refuse the same arguments of calls for keys, with the same words."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from itertools import product

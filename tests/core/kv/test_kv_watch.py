@@ -1,7 +1,5 @@
 """The history of applied changes and its readers: order, limits, and how a watch ends."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from typing import Any

@@ -1,7 +1,5 @@
 """The owner of a lease in snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.errors import StorageCorrupt

@@ -1,7 +1,5 @@
 """Leases, ranges and conditional transactions on whole nodes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

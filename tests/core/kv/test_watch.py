@@ -1,7 +1,5 @@
 """``Raft.watch`` yields all changes in order, across leader changes, restarts and snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

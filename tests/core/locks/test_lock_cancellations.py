@@ -1,8 +1,6 @@
 """aiohttp drops a cancellation that coincides with its own timeout, for example after the process was paused. Lock
 blocks and sessions must still end."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

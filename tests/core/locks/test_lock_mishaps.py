@@ -1,7 +1,5 @@
 """Locks in programs that block, cancel, ask for too much, or meet a restored cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

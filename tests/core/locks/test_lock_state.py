@@ -1,7 +1,5 @@
 """The lock table: the grant rule, tokens, slots and limits, equal on every replica."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

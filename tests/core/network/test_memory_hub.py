@@ -1,7 +1,5 @@
 """The in-process network keeps the ``RaftNetwork`` contract, and drops, delays and refuses messages on demand."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

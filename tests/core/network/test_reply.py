@@ -1,7 +1,5 @@
 """``Reply``: a future that calls its listener at once (``network/reply.py``)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

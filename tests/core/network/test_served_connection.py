@@ -1,7 +1,5 @@
 """The server side of a peer connection: duplicate requests, hellos and batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

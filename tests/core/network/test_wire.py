@@ -1,7 +1,5 @@
 """Frames: golden bytes, round trips, and nothing but ``FrameError`` for garbage."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node without an event loop shows its metrics, and waits for conditions on them."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core import Node, open_raft

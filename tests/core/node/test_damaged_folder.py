@@ -1,7 +1,5 @@
 """One changed byte anywhere in a node's folder: it serves what it had confirmed, or refuses with a typed error."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

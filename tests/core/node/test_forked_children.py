@@ -1,7 +1,5 @@
 """A child forked from a node's process keeps neither the node's store nor its port, and does not disturb them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Single calls, switches and settings of a node."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any

@@ -1,7 +1,5 @@
 """Wrong use of the public API gives a typed error or has a bounded effect, and never hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

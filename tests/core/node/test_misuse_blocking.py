@@ -1,7 +1,5 @@
 """A plugin that blocks the event loop is reported with the duration."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """When a plugin hangs, every call still ends in time and the plugin is named."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

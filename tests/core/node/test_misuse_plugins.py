@@ -5,8 +5,6 @@ What hangs is in ``test_misuse_hanging.py``, what blocks in ``test_misuse_blocki
 conformance kit's own tests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

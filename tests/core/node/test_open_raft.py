@@ -1,7 +1,5 @@
 """``open_raft``: names and URLs become a running node, and nothing stays open when that fails."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node that shuts down answers accepted requests and refuses later ones."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fixtures for offline tools: one log in several adapters, and a storage that crashes at a chosen write."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from collections.abc import AsyncIterator, Callable

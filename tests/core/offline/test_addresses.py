@@ -1,7 +1,5 @@
 """New member addresses are saved in stopped stores; the next leader writes them to the log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The format ``raftkit-backup/1``: its bytes are pinned, and every damage is found before anything is used."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

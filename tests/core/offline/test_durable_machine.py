@@ -1,7 +1,5 @@
 """Copies of nodes whose log is purged behind a durable machine: log and snapshot together hold the whole state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Backup, restore and migration: nothing is lost or overwritten, and a crash leaves one usable store at most."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Recovery from a lost quorum: the survivor with the newest log starts alone under a new cluster id, and the old nodes
 are refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

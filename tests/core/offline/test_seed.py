@@ -1,7 +1,5 @@
 """A saved snapshot starts a new cluster, which has the snapshot's state, a new cluster id and a single node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

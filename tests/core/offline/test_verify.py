@@ -1,7 +1,5 @@
 """Verifying a store: it is described, damage is reported, and reading continues past the damage."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 from typing import Any

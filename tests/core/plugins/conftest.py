@@ -1,7 +1,5 @@
 """Plugins as a package installer would leave them: a module and its metadata in a folder."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """How adapter URLs are read, shown, and turned into options."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal

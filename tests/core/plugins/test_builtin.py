@@ -1,7 +1,5 @@
 """What the plugin of raftkit-core provides: memory, file snapshots, kv and import."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A dependency that is installed but too old is named when a store or server is opened."""
 
-from __future__ import annotations
-
 import sys
 from importlib import metadata
 from typing import Any

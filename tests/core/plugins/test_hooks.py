@@ -1,7 +1,5 @@
 """Each hook, seen from a plugin that implements it."""
 
-from __future__ import annotations
-
 import inspect
 from types import ModuleType
 from typing import Any

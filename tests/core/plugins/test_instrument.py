@@ -1,7 +1,5 @@
 """Instruments get every event, and their errors cannot harm the node."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

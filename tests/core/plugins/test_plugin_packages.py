@@ -1,8 +1,6 @@
 """Scaffold, build, install and run plugin packages as their author would, in an empty environment (about two
 minutes)."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``test_plugin_packages`` (marked ``process``) builds, installs and runs them as wheels.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import os

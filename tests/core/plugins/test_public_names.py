@@ -1,7 +1,5 @@
 """The names of ``raftkit_core`` and ``raftkit_core.plugins`` resolve lazily, and to the right things."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec

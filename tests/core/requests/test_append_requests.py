@@ -1,7 +1,5 @@
 """Log and vote of a node after hand-written append requests, in both leader-id modes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The fast encoding of a command's envelope equals the generic one."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

@@ -1,7 +1,5 @@
 """Every node accepts reads and writes, and forwards them to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

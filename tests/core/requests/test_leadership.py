@@ -1,7 +1,5 @@
 """``raft.leadership()``: a block that runs only while this node leads."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Reads see every write that was acknowledged before them, on every node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

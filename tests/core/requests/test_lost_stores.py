@@ -1,7 +1,5 @@
 """Nodes that lost their data neither vote nor begin a second cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

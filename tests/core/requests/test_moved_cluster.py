@@ -1,7 +1,5 @@
 """Nodes that have all moved find each other by ``initial_cluster``. Outdated ones and copied stores change nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncIterator, Iterable

@@ -1,7 +1,5 @@
 """Of several copies of a store at most one takes part in the cluster, and no acknowledged write is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from random import Random

@@ -1,7 +1,5 @@
 """Peers are accepted by their cluster, their store and their term."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Concurrent reads of a follower share a call to the leader that left after they began."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

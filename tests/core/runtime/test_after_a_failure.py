@@ -1,7 +1,5 @@
 """A node that has failed sends no more messages, not even those that were ready to be sent."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

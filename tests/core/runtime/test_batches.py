@@ -1,8 +1,6 @@
 """Committed entries become batches for the state machine: decoding, refusals, and entries that the machine never
 sees."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A member that needs a snapshot gets it once, and then the log after it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

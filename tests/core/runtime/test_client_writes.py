@@ -1,7 +1,5 @@
 """Results of writes, and conditional writes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

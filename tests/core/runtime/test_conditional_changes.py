@@ -1,7 +1,5 @@
 """Membership changes with ``if_membership``, and the demotion of a leader."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

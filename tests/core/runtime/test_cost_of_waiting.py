@@ -1,7 +1,5 @@
 """Clients that only keep their sessions alive cost the cluster little."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which candidate wins an election, and which nodes must not start one."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

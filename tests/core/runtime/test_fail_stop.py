@@ -1,7 +1,5 @@
 """A node stops and answers all callers when its storage, its state machine or its own code fails."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

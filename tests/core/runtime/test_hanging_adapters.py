@@ -1,7 +1,5 @@
 """A hanging storage, state machine or peer does not block the rest of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An idle cluster writes nothing to disk, and costs less with slower heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

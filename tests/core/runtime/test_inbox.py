@@ -1,7 +1,5 @@
 """Client requests and reports of finished I/O share the iterations of the node's loop."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.runtime.inbox import Balancer

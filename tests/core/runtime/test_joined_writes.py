@@ -1,7 +1,5 @@
 """Concurrent writes share a message and an append, and do not affect each other."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Time limits for snapshots grow with their size."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

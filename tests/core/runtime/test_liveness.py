@@ -4,8 +4,6 @@ Everything runs in virtual time with several seeds; each seed gives different el
 ``--seeds 0:50`` for more seeds, or ``RAFTKIT_LIVENESS_SECONDS=60`` for longer runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from random import Random

@@ -1,7 +1,5 @@
 """A store that lost acknowledged entries retires itself."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

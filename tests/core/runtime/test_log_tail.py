@@ -1,7 +1,5 @@
 """The end of the log that is kept in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

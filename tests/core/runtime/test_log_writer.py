@@ -1,7 +1,5 @@
 """The log writer: batching, order and failures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Sequence
 from random import Random

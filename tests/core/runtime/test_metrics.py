@@ -1,7 +1,5 @@
 """Metrics, and waiting for them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

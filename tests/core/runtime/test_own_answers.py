@@ -1,7 +1,5 @@
 """Every writer gets the outcome of its own command, however writes are batched or refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from random import Random

@@ -1,7 +1,5 @@
 """``WaitingClients`` answers every writer with the outcome of its own entry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

@@ -4,8 +4,6 @@ After every run no acknowledged write is lost, no refused one is found, all logs
 serves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from random import Random

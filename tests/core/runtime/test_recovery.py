@@ -4,8 +4,6 @@ The log of the oracle has index 0 (initialize), 1 and 2 of term 1, and from 3 on
 entries of term 2 from index 3 on, which never committed anywhere.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator
 from typing import Any

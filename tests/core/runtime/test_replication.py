@@ -1,7 +1,5 @@
 """Replication to peers: request sizes, and slow, lossy and silent links."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """The stream of append requests to one peer, over a transport that the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

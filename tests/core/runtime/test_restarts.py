@@ -1,7 +1,5 @@
 """What a node recovers from its store when it restarts."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Incoming snapshots: their announced size, the check for free space, and receiving only one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

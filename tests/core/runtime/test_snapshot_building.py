@@ -1,7 +1,5 @@
 """When snapshots are built, what they contain, and how much of the log is purged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

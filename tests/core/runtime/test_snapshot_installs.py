@@ -1,7 +1,5 @@
 """Peers that need purged entries get a snapshot, and then the log after it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,8 +1,6 @@
 """Only a bounded number of queries and reads may wait for a busy state machine, and all are answered when the node
 stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The ticker does not drift, on any event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 Every answer is compared with what is durable at the moment it leaves, in elections, replication and failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -3,8 +3,6 @@
 Nothing here measures time. A change that adds an iteration or splits a batch fails here rather than in a benchmark.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """The outcome that a client gets for a write whose leader was lost, isolated or stopped."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Costs of a write: event loop iterations, tasks, storage reads."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The event history of a node, and the status of all members."""
 
-from __future__ import annotations
-
 import asyncio
 from importlib.metadata import version
 

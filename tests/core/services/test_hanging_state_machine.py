@@ -1,7 +1,5 @@
 """While a node's state machine hangs, nothing that is kept alive expires, and clients are sent to other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

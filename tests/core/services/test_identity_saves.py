@@ -1,7 +1,5 @@
 """The store's identity is saved by one write at a time, and a started save is completed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

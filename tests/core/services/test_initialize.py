@@ -1,7 +1,5 @@
 """``initialize`` makes one cluster of fresh nodes, or changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A joint configuration needs both quorums, and the leader always leaves it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A leader transfers its leadership to another voter."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes are added as learners, bound to their stores, and catch up."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

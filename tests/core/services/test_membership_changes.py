@@ -1,7 +1,5 @@
 """Voters are added, removed and replaced while the cluster works."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """``set_members`` plans a membership change, can be repeated, and reports each step."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.errors import ChangeMembershipError, ForwardToLeader

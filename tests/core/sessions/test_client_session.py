@@ -1,7 +1,5 @@
 """The client side of a session: sequence numbers, the write window, and the outcome after retries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

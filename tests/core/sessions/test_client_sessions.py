@@ -1,7 +1,5 @@
 """A write under a client session has one effect, however often it is sent."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every write of a session has one effect despite lost messages, lost leaders and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Sessions expire unless they are kept alive, also across leader changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Sessions and their results survive restarts and snapshots, with equal bytes on all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Repeating a request to open a client session opens it only once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

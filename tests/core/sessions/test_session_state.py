@@ -1,7 +1,5 @@
 """Replicated client sessions: duplicates, remembered results, equal bytes for equal logs."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Deeply nested commands, results and states are handled alike on every node."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """``SimpleStateMachine`` replicates a class with a plain ``apply(command)``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 

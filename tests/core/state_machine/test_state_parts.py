@@ -1,7 +1,5 @@
 """Encoding a state in parts gives the same bytes as encoding it at once."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

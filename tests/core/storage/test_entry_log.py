@@ -1,7 +1,5 @@
 """``Entries`` and ``EntryLog`` behave like lists of entries."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from math import inf

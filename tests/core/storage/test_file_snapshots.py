@@ -1,7 +1,5 @@
 """File snapshots are atomic, resumable, and checked after a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The memory adapters keep the contracts of ``storage/interface.py``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The format ``raftkit-snapshot/1``: fixed bytes, and all damage is detected."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The state machine's code is upgraded node by node while all replicas stay equal."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """A ``CancelScope`` cancels one block of the current task and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Steps of long work share the time budget of each event loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import pairwise

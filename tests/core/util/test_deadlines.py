@@ -1,7 +1,5 @@
 """Many deadlines behind one timer (``util/deadlines.py``)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Durable writes on systems without some calls: ``F_FULLFSYNC`` on macOS, no ``pread`` on Windows."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

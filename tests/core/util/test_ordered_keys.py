@@ -1,7 +1,5 @@
 """``OrderedKeys`` behaves like a sorted set."""
 
-from __future__ import annotations
-
 from itertools import chain
 from random import Random
 

@@ -1,7 +1,5 @@
 """Every text file that a person saves reads the same from any editor, or its error names the cause."""
 
-from __future__ import annotations
-
 import json
 import ssl
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Time limits for calls into plugins."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A node's network factory also serves the client API, and the plugin creates its client."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The bytes that clients occupy in a node are limited, and are released when a request ends."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """Status, members, leader, snapshots, health and metrics over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from types import SimpleNamespace

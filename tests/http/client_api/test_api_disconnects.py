@@ -1,7 +1,5 @@
 """Clients that leave or fall silent. The node frees their requests without the garbage collector, which runs rarely."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Iterator

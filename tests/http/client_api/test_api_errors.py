@@ -1,7 +1,5 @@
 """Every error has an HTTP status and an envelope; malformed requests change nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reading and writing keys over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from contextlib import aclosing

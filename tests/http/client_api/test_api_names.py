@@ -1,7 +1,5 @@
 """Escaped paths, queries and repeated headers either have exactly one meaning or are refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """``/v1/cluster``, ``/v1/events`` and the page that shows them."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

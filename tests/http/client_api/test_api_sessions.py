@@ -1,7 +1,5 @@
 """Client sessions over HTTP."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

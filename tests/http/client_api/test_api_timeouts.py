@@ -1,7 +1,5 @@
 """One timer ends each request at its own deadline."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """``/v1/watch``: events, their order, and how a watch ends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The pipelined client falls back to POST if a proxy refuses WebSockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Every call of the client against a served node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A client whose close is cancelled, and a node that closes a client's WebSocket while requests are under way."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from pathlib import Path

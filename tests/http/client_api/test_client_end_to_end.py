@@ -1,7 +1,5 @@
 """The client against running nodes: the Raft itself, its transport, and the client API together."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, aclosing
 

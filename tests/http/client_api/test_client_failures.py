@@ -1,7 +1,5 @@
 """Nodes that are down, silent, wrong or slow: a change is retried only if it was certainly not applied."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

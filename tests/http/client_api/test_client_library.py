@@ -1,7 +1,5 @@
 """The client library with real nodes: pipelined writes, finding the leader, outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Concurrent reads of the pipelined client share frames."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ranges, conditional transactions and leases over HTTP. An embedded node is the judge of what clients must get."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

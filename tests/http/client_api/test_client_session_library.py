@@ -1,7 +1,5 @@
 """Sessions of the client library with real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a client sends over which WebSocket, and how long it keeps one."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any, get_args

@@ -1,7 +1,5 @@
 """The synchronous client works from any thread."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

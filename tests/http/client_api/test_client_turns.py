@@ -1,7 +1,5 @@
 """Calls that wait for a connection are served in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Token files: storage, revocation, invalid lines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The gateway is off by default, and has the tokens, roles, TLS, host checks and limits of the native API."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import Any

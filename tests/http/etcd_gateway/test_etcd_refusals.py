@@ -1,7 +1,5 @@
 """What the gateway cannot serve gets an explicit error in etcd's form, and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Watches, leases and transactions of the gateway when time passes, history is lost, or the cluster fails."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node that lacks the state of its cluster never answers that keys, members or leases do not exist."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack

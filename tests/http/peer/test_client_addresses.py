@@ -1,7 +1,5 @@
 """Nodes learn each other's client addresses if the cluster was initialized with peer addresses only."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import pytest

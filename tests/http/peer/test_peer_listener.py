@@ -1,7 +1,5 @@
 """Limits of the HTTP listener that aiohttp does not have: slow, large and idle requests."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

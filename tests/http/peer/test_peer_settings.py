@@ -1,7 +1,5 @@
 """Valid and invalid network URLs and peer addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

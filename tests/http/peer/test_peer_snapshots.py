@@ -1,7 +1,5 @@
 """Snapshots between peers over HTTP, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

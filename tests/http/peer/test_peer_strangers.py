@@ -1,7 +1,5 @@
 """Invalid data on a peer port is refused and affects no other connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The HTTP transport keeps the contract of ``RaftNetwork`` (its clauses T1 to T5) on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ responses, so nothing of that data has leaked: not through a count, a comparison
 ``--seeds 0:200`` runs more seeds.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

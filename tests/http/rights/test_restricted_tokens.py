@@ -1,7 +1,5 @@
 """Restricted tokens across nodes and restarts, with the real client; expiry, the audit log, and differing tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

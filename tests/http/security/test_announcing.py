@@ -1,7 +1,5 @@
 """Joining over HTTP with TLS, and the routes of autopilot."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

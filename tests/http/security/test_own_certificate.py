@@ -1,7 +1,5 @@
 """A node reports at its start, and after a renewal, if its peers will refuse its certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

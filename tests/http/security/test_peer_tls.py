@@ -1,7 +1,5 @@
 """Peers need a certificate of the cluster's CA for their own node id."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

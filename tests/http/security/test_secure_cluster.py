@@ -1,7 +1,5 @@
 """A cluster with TLS and tokens: certificate renewal, and no secrets in logs or output."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

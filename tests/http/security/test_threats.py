@@ -1,7 +1,5 @@
 """Malformed requests, slow connections and replayed messages do not affect the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

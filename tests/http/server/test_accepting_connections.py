@@ -1,7 +1,5 @@
 """Connections are accepted up to a limit, also when file descriptors run out."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

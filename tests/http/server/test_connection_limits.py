@@ -1,7 +1,5 @@
 """Which connections a listener keeps when there are too many."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_http.server.connection_limits import IDLE_SECONDS, ConnectionSlots

@@ -1,7 +1,5 @@
 """While a starting node reads its data, it answers ``/livez`` and tells clients to ask other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """``/ui`` in a real browser."""
 
-from __future__ import annotations
-
 import json
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """``memory:`` keeps the contract of log storage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

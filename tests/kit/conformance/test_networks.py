@@ -1,7 +1,5 @@
 """``http:`` and ``memory:`` keep the contract of networks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """What the kits' simulated power loss leaves of folders."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

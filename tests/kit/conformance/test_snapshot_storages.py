@@ -1,7 +1,5 @@
 """``file:`` and ``memory:`` keep the contract of snapshot storage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """``sqlite:`` keeps the contract of log storage."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

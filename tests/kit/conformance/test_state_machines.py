@@ -1,7 +1,5 @@
 """The built-in state machines, and users' machines on the base classes, keep the state machine contract."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

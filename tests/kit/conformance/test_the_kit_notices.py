@@ -1,7 +1,5 @@
 """Tests of the kit itself: correct adapters pass all cases, and each faulty one fails the case for its fault."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

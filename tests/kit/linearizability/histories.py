@@ -1,7 +1,5 @@
 """Histories for tests: written by hand in one line per operation, made at random, and judged by trying every order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import permutations
 from random import Random

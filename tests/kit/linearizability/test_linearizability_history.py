@@ -1,7 +1,5 @@
 """Recording histories and their file format: a round trip loses nothing, and errors name the invalid line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

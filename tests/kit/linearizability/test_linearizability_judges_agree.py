@@ -1,7 +1,5 @@
 """Independent checkers agree: brute force on tiny histories, the zone check and the search on larger ones."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

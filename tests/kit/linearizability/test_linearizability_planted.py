@@ -1,7 +1,5 @@
 """Histories that are wrong on purpose: each check rejects them and says why."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

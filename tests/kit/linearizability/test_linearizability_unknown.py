@@ -1,7 +1,5 @@
 """Operations of unknown outcome may or may not take effect, and an unfinished search is not a pass."""
 
-from __future__ import annotations
-
 from kit.linearizability.histories import cas, delete, get, put
 from raftkit_core.testing.linearizability import DurableWrite, Operation, check_zones, judge, search, settle
 from raftkit_core.testing.linearizability.search import _compile

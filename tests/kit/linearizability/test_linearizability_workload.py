@@ -1,7 +1,5 @@
 """Clients that record what they do, against a cluster of whole nodes in virtual time, with faults and without."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

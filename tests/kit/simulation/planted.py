@@ -1,7 +1,5 @@
 """A pytest plugin that plants a bug during a whole run: ``RAFTKIT_MUTANT=ID pytest -p planted …``."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 

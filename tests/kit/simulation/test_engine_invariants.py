@@ -3,8 +3,6 @@
 To show this, the tests corrupt the harness's own records and leave the engines unchanged.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Runs in which the nodes behaved correctly, but for which the simulator once reported a violation."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario

@@ -1,7 +1,5 @@
 """Liveness rules (V3, V5 to V12): what must happen in time in a cluster with a single fault."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import pairwise

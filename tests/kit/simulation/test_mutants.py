@@ -1,7 +1,5 @@
 """Planted bugs are found by their recorded seeds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

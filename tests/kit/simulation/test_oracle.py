@@ -1,7 +1,5 @@
 """For each rule, the oracle reports a wrong event and accepts a similar correct one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Small tests of bugs that simulation has found."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

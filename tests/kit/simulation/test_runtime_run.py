@@ -1,7 +1,5 @@
 """Runs of the runtime harness are deterministic and find no violation in the unchanged product."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The oracle's rules on client sessions."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.system.commands import CloseSession, ExpireSessions, OpenSession

@@ -1,7 +1,5 @@
 """Failing scenarios are shortened and saved as tests."""
 
-from __future__ import annotations
-
 import os
 
 import msgspec

@@ -1,7 +1,5 @@
 """A second process on a copy of a node's disk: one of the two stops, and no acknowledged write is lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.errors import LogReversion, StoreInUse

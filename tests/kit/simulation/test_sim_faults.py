@@ -1,7 +1,5 @@
 """Simulated faults have the documented effect."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

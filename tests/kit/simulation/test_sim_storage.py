@@ -1,7 +1,5 @@
 """The simulated disks pass the conformance kit for storage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Nodes change the release of their state machine. Replicas stay equal, and releases that are too old do not start."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

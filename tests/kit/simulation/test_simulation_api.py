@@ -1,7 +1,5 @@
 """The public methods of ``Simulation``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core import Replicated, command

@@ -1,7 +1,5 @@
 """Wall clocks are for information only: setting one changes the ages that entries carry, but no step of a run."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

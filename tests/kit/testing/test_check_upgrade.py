@@ -1,7 +1,5 @@
 """``check_upgrade`` reports what prevents two releases from running in one cluster."""
 
-from __future__ import annotations
-
 import pytest
 from shop import Refund, Release1, Release2, Sell, SellTwice, Undeclared
 

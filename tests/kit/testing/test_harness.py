@@ -1,7 +1,5 @@
 """The hook in ``tests/conftest.py`` runs async tests and fails them on what they leave behind."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The event loop for tests on real time: a stall of a busy machine does not make timeouts fire early."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

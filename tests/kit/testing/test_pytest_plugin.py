@@ -1,7 +1,5 @@
 """raftkit's pytest plugin in a project that has pytest and nothing else."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Time jumps when everything waits, and what cannot exist in virtual time is refused."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

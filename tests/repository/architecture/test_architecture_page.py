@@ -3,8 +3,6 @@
 The page leaves most flows to the docstrings of folders and modules, so their references are checked too.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

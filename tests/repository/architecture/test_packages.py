@@ -1,7 +1,5 @@
 """The five packages agree with each other, and keep away from what they promised to keep away from."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Writes the reference of the ``raftkit`` command for ``docs/reference/cli.md``."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 

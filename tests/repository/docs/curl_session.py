@@ -3,8 +3,6 @@
 uv run python tests/repository/docs/curl_session.py    # prints every answer, to write the page by
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The tables of figures in README.md and ``docs/``, made from ``tests/benchmarks/results.md``."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable

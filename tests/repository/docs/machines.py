@@ -4,8 +4,6 @@ The paragraph before a block says where it is typed: "on each machine", "on n2";
 ran. ``install.sh`` and the programs of ``stand_ins.py`` are stand-ins, which install only an application's wheel.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

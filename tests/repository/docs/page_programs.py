@@ -1,7 +1,5 @@
 """Runs a program of a page in a folder that holds the modules it imports."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -6,8 +6,6 @@ A generated part stands between ``<!-- generated: NAME -->`` and ``<!-- end -->`
 these parts are up to date.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -1,7 +1,5 @@
 """Collects every metric that a node with a peer serves, and renders the table of metrics for the docs."""
 
-from __future__ import annotations
-
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 

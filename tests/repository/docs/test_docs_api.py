@@ -1,7 +1,5 @@
 """docs/reference/api.md: its session with curl runs as it is written, and no route is left out."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Every ``raftkit`` command in README.md and the docs exists, with its options; sessions on a local cluster run."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

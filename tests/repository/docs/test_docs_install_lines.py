@@ -1,7 +1,5 @@
 """No page or message tells pip to fetch a raftkit package from the package index, where we do not own the names."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Follows the pages about operating three machines step by step, as a reader would."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

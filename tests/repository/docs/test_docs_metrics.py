@@ -1,7 +1,5 @@
 """The metrics that a node serves have stable names, and alerts and dashboard use no other."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

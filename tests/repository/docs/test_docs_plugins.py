@@ -1,7 +1,5 @@
 """Follows the tutorial in ``docs/plugins/log-storage.md`` edit by edit, and checks the results that it promises."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

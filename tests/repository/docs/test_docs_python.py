@@ -7,8 +7,6 @@ run here says so, and why, in the line above it: ``*Not run by the tests: …*``
 of ``guides/web-frameworks.md``, and ``test_docs_one_secret.py`` those of ``guides/ship.md``.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import textwrap

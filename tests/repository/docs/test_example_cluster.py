@@ -1,7 +1,5 @@
 """The fault-injection tests in ``docs/examples`` pass, and need no pytest plugin other than raftkit's."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The storage in ``docs/examples`` keeps the contract of log storage."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The table of ``docs/reference/reliability.md``, counted from what the release checks run."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Programs with locks whose types are checked: ``assert_type`` by mypy, the rest by running them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, closing
 from typing import assert_type

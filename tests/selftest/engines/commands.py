@@ -1,7 +1,5 @@
 """Runs the commands (write, send, apply) that a simulated node's Raft engine emits, and checks the safety rules."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from raftkit_core.engine.commands import (

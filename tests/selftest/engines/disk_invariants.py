@@ -4,8 +4,6 @@ Their numbers (S1, S2, …) are explained in ``testing/simulation/rules.py``. Mo
 figure 3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 

@@ -2,8 +2,6 @@
 connections and the invariant checks.
 """
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable

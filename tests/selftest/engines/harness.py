@@ -5,8 +5,6 @@ restart, are paused or partitioned, change the membership, build and install sna
 checked by :class:`~.invariants.HarnessInvariants`.
 """
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from hashlib import blake2b

@@ -4,8 +4,6 @@
 (acknowledged leases and entries, answered reads) and checks that the engine keeps to it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

@@ -3,8 +3,6 @@
 The bounds are those for whole nodes. None is read from the engine.
 """
 
-from __future__ import annotations
-
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.testing.simulation.script import EngineAction
 from raftkit_core.types.log_id import index_of

@@ -1,7 +1,5 @@
 """The network between simulated Raft engines. Its connections delay, lose, repeat and reorder messages."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A simulated node around one Raft engine: its durable disk, and the in-memory state that a crash removes."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import Any, NamedTuple

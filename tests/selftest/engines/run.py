@@ -1,7 +1,5 @@
 """Plays a scenario (timed faults and client operations) on simulated Raft engines, and checks that they recover."""
 
-from __future__ import annotations
-
 import random
 
 from raftkit_core.testing.simulation.invariants import InvariantBroken

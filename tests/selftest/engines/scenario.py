@@ -1,7 +1,5 @@
 """Generates scenarios (timed faults and client operations) for simulated Raft engines from a random seed."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

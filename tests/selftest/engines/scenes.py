@@ -4,8 +4,6 @@ Random faults rarely coincide: a bug that needs unreplicated entries, a lost lea
 hundreds of seeds to find. A scene combines such faults on purpose. Only nodes, times and amounts are random.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Disks and state machines of simulated Raft engines: log writes, applied entries, snapshots."""
 
-from __future__ import annotations
-
 from functools import partial
 from zlib import crc32
 

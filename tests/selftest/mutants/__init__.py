@@ -1,7 +1,5 @@
 """Mutation testing: a mutant is a deliberate bug. The simulator must find each of them."""
 
-from __future__ import annotations
-
 from selftest.mutants import autopilot as autopilot
 from selftest.mutants import clients as clients
 from selftest.mutants import damage as damage

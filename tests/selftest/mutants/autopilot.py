@@ -1,7 +1,5 @@
 """Mutants in autopilot: at least one for each of its rules in the simulator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

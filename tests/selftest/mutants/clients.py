@@ -1,7 +1,5 @@
 """Mutants in responses to clients, in reads on followers, and in state machines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Any

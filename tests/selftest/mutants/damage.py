@@ -1,7 +1,5 @@
 """Mutants in the repair of damaged files, and in the conditions under which a node sets its data aside."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

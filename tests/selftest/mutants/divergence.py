@@ -1,7 +1,5 @@
 """Mutants in the check that detects whether the state machines of the nodes have diverged."""
 
-from __future__ import annotations
-
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.system import outcomes

@@ -1,7 +1,5 @@
 """Mutants in elections."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Mutants in the simulated disks, connections and state machines that surround the Raft engine."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 from zlib import crc32

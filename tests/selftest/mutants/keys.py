@@ -1,7 +1,5 @@
 """Mutants in leases, conditional transactions, ranges and their watches."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 

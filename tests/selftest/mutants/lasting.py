@@ -1,7 +1,5 @@
 """Mutants that show only under a fault that never ends."""
 
-from __future__ import annotations
-
 from raftkit_core.engine.handlers.replication import ReplicationHandler
 from raftkit_core.engine.leader import Leader
 from raftkit_core.engine.parts import EngineParts

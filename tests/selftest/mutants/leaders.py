@@ -1,7 +1,5 @@
 """Mutants in leaders: counting replicas of an entry, committing and replicating."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

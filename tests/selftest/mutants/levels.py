@@ -1,7 +1,5 @@
 """Mutants in state machine levels: the feature versions that keep nodes with different releases consistent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkit_core.requests.envelopes import Envelopes

@@ -3,8 +3,6 @@
 The locks, elections and registries that raftkit offers to applications are all built on these requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

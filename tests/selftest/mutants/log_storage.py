@@ -1,7 +1,5 @@
 """Mutants in log storage: writes, messages that must wait for them, and recovery."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants in membership changes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

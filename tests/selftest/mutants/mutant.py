@@ -4,8 +4,6 @@ A mutant replaces functions of raftkit or of the simulator inside ``with applied
 contains no hooks for mutants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps

@@ -1,7 +1,5 @@
 """Mutants in linearizable reads, leases and leadership transfers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants in the restore of a running cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkit_core.engine.handlers.restore import RestoreHandler

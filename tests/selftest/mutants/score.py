@@ -1,7 +1,5 @@
 """The recorded seeds with which the simulator finds each mutant, and a summary of how many it finds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Mutants in client sessions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

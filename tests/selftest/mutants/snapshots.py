@@ -1,7 +1,5 @@
 """Mutants in snapshots and log purging."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkit_core.engine.handlers.following import FollowingHandler

@@ -1,7 +1,5 @@
 """Mutants in the guards that keep a wrong state from spreading, and an unhealthy node from being promoted."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftkit_core.runtime.raft_core import RaftCore

@@ -1,7 +1,5 @@
 """Mutants in timers, and in the time that queries see."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkit_core.engine.leader import Leader

@@ -3,8 +3,6 @@
 The test oracle uses the committed log, the disks and the wire. It shares no code with the planner.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable

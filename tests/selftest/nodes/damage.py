@@ -3,8 +3,6 @@
 In most seeds, one node at a time has damage, and the cluster must become healthy again. The others damage several.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Judges what nodes do about damaged and deleted files, from their disks and from the network."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any

@@ -1,7 +1,5 @@
 """State machines that are durable on a simulated disk."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ A model (``kv_model.py``) follows the committed log. These clients write without
 is applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 The model shares no logic with the real rules, only the types. It copies its whole state for every command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Any

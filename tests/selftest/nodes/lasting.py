@@ -3,8 +3,6 @@
 The bounds here are promises of the manual. None is read from the engine, so that a change there cannot loosen them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

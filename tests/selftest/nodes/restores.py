@@ -4,8 +4,6 @@ A restore takes every key back, which no register does. So clients use other key
 judge the history of each key up to the next restore.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ through the first record of the next one, and a damaged record may hide the entr
 The records stay in the :class:`SimDisk`, where the safety checks read them. Only the node cannot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

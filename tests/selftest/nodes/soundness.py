@@ -4,8 +4,6 @@ The test oracle knows which states are wrong, because it looks into the state ma
 verdicts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ The replicated class writes what each of its commands did into a journal. The or
 of its own, which knows nothing of how raftkit stores or fires timers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

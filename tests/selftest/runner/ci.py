@@ -8,8 +8,6 @@ A seed determines one simulation. The command has four steps:
 4. Run new seeds, which depend on the date. A slow machine runs fewer, but must reach a minimum.
 """
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import time

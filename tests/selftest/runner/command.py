@@ -1,7 +1,5 @@
 """``python tests/selftest``: simulated clusters under faults, checked at every step, replayable by their seeds."""
 
-from __future__ import annotations
-
 import difflib
 import itertools
 import time

@@ -4,8 +4,6 @@ It can be interrupted and resumed.
 The state file has a JSON line for every finished seed. The next start continues from there.
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

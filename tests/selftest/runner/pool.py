@@ -3,8 +3,6 @@
 Jobs and responses are lines of JSON on pipes. A worker ends when the pool or its own input is closed.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import subprocess

@@ -1,7 +1,5 @@
 """Runs seeded simulations, shows progress, and shrinks failing simulations to short test scripts."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

@@ -1,7 +1,5 @@
 """The combined result of many simulations: totals, counts of the events that occurred, and violated invariants."""
 
-from __future__ import annotations
-
 from collections import Counter
 from hashlib import blake2b
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The etcd gateway, judged by etcd itself and by programs that were written for etcd."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

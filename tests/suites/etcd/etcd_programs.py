@@ -1,7 +1,5 @@
 """Installs the programs of this suite by their package names: servers from Debian, and clients from PyPI."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

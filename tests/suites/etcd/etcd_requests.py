@@ -7,8 +7,6 @@ The requests avoid four cases in which etcd's response is an accident of its cod
 docs/reference/etcd.md lists them.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from dataclasses import dataclass, field

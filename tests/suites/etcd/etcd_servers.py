@@ -1,7 +1,5 @@
 """Servers of etcd's JSON API as processes on loopback: etcd itself, and three raftkit nodes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import urllib.error

@@ -8,8 +8,6 @@ That form differs from the original only in this:
 - The events of a watch are one list, however they were grouped into documents.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """A PostgreSQL server that Patroni manages, as processes on loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,7 +1,5 @@
 """The test suites of tooz and etcd3gw, unchanged, give the same results on three nodes as on etcd."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Patroni, unchanged, keeps one primary of PostgreSQL and loses no row, with three raftkit nodes in place of etcd."""
 
-from __future__ import annotations
-
 import base64
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The gateway gives the same responses and watch events as etcd, on each of the three key-value machines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Patroni and tooz, unchanged, share three nodes with a restricted token each, and cannot reach each other's data."""
 
-from __future__ import annotations
-
 import base64
 import subprocess
 import urllib.error

@@ -1,7 +1,5 @@
 """Fixtures of the fault suite. They skip, with a reason, if the machine cannot inject such faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -5,8 +5,6 @@ and a user that is not in /etc/passwd. Only ``/data`` is kept. Needs Linux, root
 the module ``namespaces``.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -9,8 +9,6 @@ disk that is full; the kill of a process just before its sync.
 Needs Linux, ``/dev/fuse``, root, libfuse and the package mfusepy: ``why_not()`` says in words what is missing.
 """
 
-from __future__ import annotations
-
 import ctypes.util
 import errno
 import importlib.util

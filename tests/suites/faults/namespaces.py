@@ -4,8 +4,6 @@ Everything is made inside the project's own namespaces (their names begin with `
 own network is not touched, and deleting a namespace also deletes its interfaces. Needs Linux, root, ``ip`` and ``nft``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

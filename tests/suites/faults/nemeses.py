@@ -1,7 +1,5 @@
 """Faults that are injected into real nodes while clients use them. Each can be passed to ``trial``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -6,8 +6,6 @@ that carry both directions. Bytes that are held back arrive later and in order, 
 from the calling node are repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Autopilot with real processes, TLS and DNS. The steps and their checks are in ``unattended.py``."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

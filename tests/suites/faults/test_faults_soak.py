@@ -6,8 +6,6 @@ Each seed is one round on a new cluster, once with keys and once with a class th
 be linearizable, its nodes must come to one state, and nothing acknowledged may be missing or applied twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

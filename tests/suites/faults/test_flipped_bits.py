@@ -1,8 +1,6 @@
 """Real nodes with ``rejoin_after_damage`` repair flipped bits without an operator, but only while the others are a
 quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

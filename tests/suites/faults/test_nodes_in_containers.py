@@ -1,7 +1,5 @@
 """Nodes in containers, started as ``docs/Containerfile`` and ``docs/kubernetes.yaml`` say."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The clients are ``raftkit check linearizable``, as anybody would run it, in the namespace of the bridge.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Real nodes under kill -9 and SIGSTOP, with recorded clients; the history is linearizable and no write is lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

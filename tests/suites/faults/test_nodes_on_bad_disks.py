@@ -1,7 +1,5 @@
 """Real nodes on disks that fill up, fail, and forget what was not synced when the power goes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Real nodes behind proxies that delay, block in one direction, break, repeat or garble their traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

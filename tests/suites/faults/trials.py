@@ -4,8 +4,6 @@ A trial ends with three checks: the recorded history is linearizable, all nodes 
 acknowledged write is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@
 /etc/hosts. The nodes have the arguments of ``docs/kubernetes.yaml``, and so use TLS and join by one DNS name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

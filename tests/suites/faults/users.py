@@ -1,7 +1,5 @@
 """The clients of a trial. They offer the same four calls for keys and for the class ``Registers``."""
 
-from __future__ import annotations
-
 from raftkit_core.errors import CommandRejected, NotApplied, PreconditionFailed, RaftError
 from raftkit_core.types.kv import KeyValue, WriteResult
 from suites.faults.registers import Registers, Unmet

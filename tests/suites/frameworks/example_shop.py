@@ -1,7 +1,5 @@
 """Runs the examples of docs/guides/web-frameworks.md on free ports."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,8 +1,6 @@
 """A test that uses the fixture ``raftkit_cluster`` runs even if other pytest plugins also handle ``async def``
 tests."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

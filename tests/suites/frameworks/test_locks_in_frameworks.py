@@ -1,7 +1,5 @@
 """The programs of docs/guides/locks.md as real processes: alone, in a pool, and under uvicorn, gunicorn and Celery."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The examples of docs/guides/web-frameworks.md under the servers that the page starts them with."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Everything is drawn from a seeded ``random.Random``: a target's name and a number give the same input on every machine.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

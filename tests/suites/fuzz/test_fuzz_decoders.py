@@ -3,8 +3,6 @@
 A share of the inputs runs with the ordinary tests, and ``-m fuzz`` runs more. Each input follows from its seed.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

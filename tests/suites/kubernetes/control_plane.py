@@ -3,8 +3,6 @@
 The programs come from conda-forge (``kubernetes-server``, ``kubernetes-client`` and ``etcd``), and must be on PATH.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Stand-ins for the kubelets. ``Kubelet`` only reports pods as running; ``ContainerKubelet`` also runs them."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """Types the commands of the manual, with Kubernetes' own control plane and real nodes in containers."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """``docs/kubernetes.yaml`` and its update script, judged by Kubernetes' own API server, controllers and scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

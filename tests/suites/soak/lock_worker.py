@@ -4,8 +4,6 @@ One counter is behind a fence at ``PORT``; the other is the key ``NAME``, writte
 ``async``, ``sync``, or ``shell`` for a command of ``raftkit lock``. No worker checks whether it still has the lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

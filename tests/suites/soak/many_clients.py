@@ -5,8 +5,6 @@
 Prints one JSON document: how many calls had which outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -8,8 +8,6 @@ fifth more memory than before: Python's allocator does not return a block of pag
 machine must have time for the clients: about one core.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -8,8 +8,6 @@ every acknowledged key must be there with its value, and all nodes must hold one
 unknown is never counted as acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -6,8 +6,6 @@ A round hits the holder of each lock between its read and its write, a waiter of
 after them. Paused workers wake when another one has counted, and then try their stale write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

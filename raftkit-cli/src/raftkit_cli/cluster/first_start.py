@@ -1,7 +1,5 @@
 """Tells whether the first start of a local cluster has failed before any node stored an entry or a vote."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

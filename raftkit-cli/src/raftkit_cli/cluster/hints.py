@@ -1,7 +1,5 @@
 """The hint of ``status`` and ``health``, which for a local cluster names a ``raftkit local`` command."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The system reuses pids, so a node is known by its command line. Unlike a start time, that depends on no clock.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

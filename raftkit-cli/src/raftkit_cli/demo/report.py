@@ -1,7 +1,5 @@
 """The results of the demo."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

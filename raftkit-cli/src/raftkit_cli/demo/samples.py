@@ -1,7 +1,5 @@
 """The demo's writes for a state machine without keys: sample commands from a file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any

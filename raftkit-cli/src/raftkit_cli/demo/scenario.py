@@ -1,7 +1,5 @@
 """The steps of the demo, with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Writes keys and records which writes were acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

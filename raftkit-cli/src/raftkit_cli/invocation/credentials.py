@@ -5,8 +5,6 @@ for a token and a CA, so it displaces those that come after it. A CA that comes 
 the secret's token must not reach the nodes of another CA.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NamedTuple

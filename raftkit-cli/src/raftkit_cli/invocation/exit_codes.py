@@ -3,8 +3,6 @@
 Does not import the core, so that ``raftkit --help`` is fast.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 OK: Final = 0

@@ -1,7 +1,5 @@
 """What to type instead of the commands and options of Redis and etcd. None of them is an alias."""
 
-from __future__ import annotations
-
 import re
 
 _INSTEAD = {

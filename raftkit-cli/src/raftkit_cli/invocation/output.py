@@ -3,8 +3,6 @@
 Any text may quote users' data. So control characters are escaped here, except in results that go to a file or a pipe.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

@@ -5,8 +5,6 @@ descriptors, never through a symbolic link. A file with a second name may belong
 does a file that replaces one of root's which another group or everybody may read.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

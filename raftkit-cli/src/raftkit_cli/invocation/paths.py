@@ -1,7 +1,5 @@
 """The types of parameters that name a file or a folder."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

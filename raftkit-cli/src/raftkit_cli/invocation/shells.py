@@ -3,8 +3,6 @@
 Keys are other people's text. zsh and fish quote what they insert, but bash does not. The shells' scripts are click's.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextvars import ContextVar

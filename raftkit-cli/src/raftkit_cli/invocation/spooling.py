@@ -1,7 +1,5 @@
 """Copies a backup from a pipe or from gzip into a temporary file, because commands read it more than once."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import shutil

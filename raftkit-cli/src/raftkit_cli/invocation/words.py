@@ -1,7 +1,5 @@
 """Splits a line as ``shlex.split`` does, in linear time: ``shlex`` needs minutes for a word of some megabytes."""
 
-from __future__ import annotations
-
 import re
 
 _PART = re.compile(

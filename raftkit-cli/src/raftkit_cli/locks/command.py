@@ -3,8 +3,6 @@
 A separate supervisor process (:mod:`raftkit_cli.locks.supervisor`) enforces the deadline, except on Windows.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -17,8 +17,6 @@ From the socket it reads the lines ``deadline TIME``, ``signal NUMBER`` and ``en
 On Linux it adopts orphans and finds descendants in /proc. Elsewhere it knows only the command's process group.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """The files of ``raftkit certs dev``: a CA, and the certificates of its nodes."""
 
-from __future__ import annotations
-
 import datetime
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Wakes the log of ``raftkit node run`` when there is something to print, so that it need not watch the metrics."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftkit_core.instrument import Instrument

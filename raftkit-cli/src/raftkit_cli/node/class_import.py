@@ -1,7 +1,5 @@
 """Imports a replicated class, in this process and in a second one, which runs this module."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

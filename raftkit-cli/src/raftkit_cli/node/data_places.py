@@ -1,7 +1,5 @@
 """Finds where a node keeps its data: in its data folder, in files elsewhere, or on a server."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, field

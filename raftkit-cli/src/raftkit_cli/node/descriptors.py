@@ -1,7 +1,5 @@
 """Raises the limit of open files for the process of a node."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

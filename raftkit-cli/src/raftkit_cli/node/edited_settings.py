@@ -1,7 +1,5 @@
 """Finds the settings that were edited in the files of a running node. A reload puts none of them in force."""
 
-from __future__ import annotations
-
 import tomllib
 from contextlib import suppress
 from pathlib import Path

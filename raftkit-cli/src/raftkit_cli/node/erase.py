@@ -9,8 +9,6 @@ A run must not make the next one delete more. Deleting a retired log destroys th
 retired log is not deleted.
 """
 
-from __future__ import annotations
-
 import copy
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Keeps ``raftkit storage migrate`` out of a folder that belongs to another store, and is moved or deleted with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

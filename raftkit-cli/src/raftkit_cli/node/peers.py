@@ -1,7 +1,5 @@
 """Asks a node's peers, with the node's own transport and certificates, whether the cluster serves without it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The dialogue of ``raftkit node rejoin``: what it will do, the confirmation, the result and the next step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

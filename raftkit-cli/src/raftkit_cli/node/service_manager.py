@@ -1,7 +1,5 @@
 """Notifies systemd, as sd_notify(3) does, when a node is ready, what it does, and when it stops."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

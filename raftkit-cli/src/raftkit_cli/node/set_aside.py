@@ -4,8 +4,6 @@ The request in the data folder is written first. From then on no new store of th
 second run finishes whatever the first has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

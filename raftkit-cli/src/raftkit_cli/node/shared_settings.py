@@ -1,7 +1,5 @@
 """The settings that all nodes of a cluster share, which ``raftkit node init --join`` copies from the other folders."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path

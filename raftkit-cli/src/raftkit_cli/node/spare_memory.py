@@ -4,8 +4,6 @@ Python collects cycles only while it allocates, and glibc keeps freed pages. Wit
 peak memory usage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import sys

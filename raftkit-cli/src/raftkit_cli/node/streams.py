@@ -4,8 +4,6 @@ A thread does the writing. It covers everything that the process prints, includi
 plugin.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import logging

@@ -1,7 +1,5 @@
 """Makes sure that a change of a tokens file reaches its readers, or says why it may not."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator

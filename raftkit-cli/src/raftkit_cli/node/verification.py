@@ -1,7 +1,5 @@
 """The rest of ``raftkit storage verify``: whether a start would find the whole state, and what to do if not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftkit_cli.node.offline import Parts

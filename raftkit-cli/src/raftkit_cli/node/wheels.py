@@ -1,7 +1,5 @@
 """Finds and checks the wheels that ``raftkit node init`` puts into the folders of the nodes."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reads a file of sample commands for a state machine that raftkit does not know."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 Only the kind of JSON value is chosen here. The node checks the value against the exact type.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -1,7 +1,5 @@
 """Reads CSV with a header, as PostgreSQL and spreadsheets write it. The type of its field decides what a cell means."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

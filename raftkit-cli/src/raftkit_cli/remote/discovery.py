@@ -1,7 +1,5 @@
 """Finds the first members of a new cluster at seed addresses, for ``raftkit cluster init --discover``."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

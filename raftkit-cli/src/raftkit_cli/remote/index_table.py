@@ -1,7 +1,5 @@
 """Prints the indexes of a replicated class, for ``raftkit state`` and ``raftkit check deploy``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftkit_cli.invocation.output import Output, printable

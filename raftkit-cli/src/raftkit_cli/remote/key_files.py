@@ -4,8 +4,6 @@ Both are read as streams, so their size is not limited by memory. A list of keys
 existing values, so it is read only on request.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

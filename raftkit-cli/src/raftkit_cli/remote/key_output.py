@@ -1,7 +1,5 @@
 """Prints keys, their changes and the results of writes for ``raftkit kv``, as text or as JSON."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Copies keys between a cluster and a file: the work of ``raftkit kv export`` and ``raftkit kv import``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

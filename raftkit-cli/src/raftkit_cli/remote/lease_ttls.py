@@ -1,7 +1,5 @@
 """The times to live of the leases that an export meets. Each lease is listed once, in whatever order its keys come."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

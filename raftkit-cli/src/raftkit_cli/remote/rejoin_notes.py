@@ -1,7 +1,5 @@
 """Remembers a member's addresses and tags while ``member rejoin`` has removed it, so that a repetition finds them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Reads the input of ``raftkit call --each``, and gives each row as the JSON that a node expects."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

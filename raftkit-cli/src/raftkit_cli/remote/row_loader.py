@@ -4,8 +4,6 @@ The input is copied to a temporary file, and a node checks all rows before the f
 session, so a batch that is sent again after a failover takes effect once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Finds the values in a row that a node would accept, but not with the meaning that they have in the file."""
 
-from __future__ import annotations
-
 import base64
 import math
 import re

@@ -1,8 +1,6 @@
 """Finds the survivors of a lost majority for ``raftkit recover --choose``: asks the running ones, and reads the reports
 of the stopped ones."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable

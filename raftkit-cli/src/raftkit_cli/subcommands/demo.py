@@ -1,7 +1,5 @@
 """``raftkit demo``: kills the leader of a real cluster and checks that no acknowledged write is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

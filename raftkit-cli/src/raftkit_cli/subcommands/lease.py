@@ -1,7 +1,5 @@
 """``raftkit lease``: grants, renews, shows and revokes the leases of keys."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

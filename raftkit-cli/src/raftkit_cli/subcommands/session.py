@@ -1,7 +1,5 @@
 """``raftkit session``: find the process that holds a lock, and evict it."""
 
-from __future__ import annotations
-
 import click
 import msgspec
 

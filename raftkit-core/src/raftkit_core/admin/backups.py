@@ -3,8 +3,6 @@
 It needs only the nodes' statuses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

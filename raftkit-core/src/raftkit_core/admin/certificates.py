@@ -1,7 +1,5 @@
 """Certificates: which node one belongs to, why one was refused, and whether peers will accept our own."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from typing import Any

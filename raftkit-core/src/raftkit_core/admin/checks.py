@@ -1,7 +1,5 @@
 """``admin.health``, which ``raftkit health`` calls too."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

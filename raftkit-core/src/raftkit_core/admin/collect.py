@@ -1,7 +1,5 @@
 """Asks one node for the members of the cluster, then all members for their status."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

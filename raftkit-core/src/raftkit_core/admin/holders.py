@@ -1,7 +1,5 @@
 """Summaries of lock holders, waiters and sessions for status displays, bounded in size."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from itertools import islice

@@ -3,8 +3,6 @@
 The package cryptography is optional and slow to import, so it is imported at its first use.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 from contextlib import suppress

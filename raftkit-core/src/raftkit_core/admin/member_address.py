@@ -4,8 +4,6 @@ A client that was given only ``https://`` addresses refuses such an address. Whe
 member, it is asked without the token. The caller must check who has answered, because the address may lead elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from typing import Protocol

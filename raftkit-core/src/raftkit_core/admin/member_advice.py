@@ -1,7 +1,5 @@
 """What the hints of nodes and of the command line advise for a member that has moved or lost its data."""
 
-from __future__ import annotations
-
 from raftkit_core.util.shell_words import shell_word
 
 TLS_CHANGE_ADVICE = (

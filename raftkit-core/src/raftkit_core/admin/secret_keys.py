@@ -12,8 +12,6 @@ This is a format, which all releases must share:
 Each holder builds the CA's certificate itself. These copies differ, but have the same name and key.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64encode
 from collections.abc import Sequence
 from datetime import UTC, datetime

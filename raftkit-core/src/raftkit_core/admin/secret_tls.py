@@ -4,8 +4,6 @@ Between holders of a secret, host names are not checked: its CA signs only this 
 issue any name. Peers still check the node's id.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """One node that builds a snapshot on request, and the address at which it answers from this host."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager

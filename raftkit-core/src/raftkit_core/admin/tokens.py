@@ -12,8 +12,6 @@ During a rotation a token has a second line, ``#since-0.1.16 NAME sha256:NEW rep
 second line for a comment accepts the old secret as before, and its ``token revoke`` revokes both.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import re

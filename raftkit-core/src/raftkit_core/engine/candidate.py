@@ -4,8 +4,6 @@ A campaign spans many events, so its votes are collected here. It counts each no
 of every configuration in the membership that it started with.
 """
 
-from __future__ import annotations
-
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership

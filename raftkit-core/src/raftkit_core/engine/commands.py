@@ -5,8 +5,6 @@ The engine does no IO, so it describes each action as an immutable value. Log co
 else. No other command may run before the log write ``when`` is flushed (0: run at once).
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, TypeAlias
 
 import msgspec

@@ -4,8 +4,6 @@ Users give durations in milliseconds. They are converted here once, so that ever
 like ``now``, unless its name ends in ``_ms``.
 """
 
-from __future__ import annotations
-
 from raftkit_core.config import AnySnapshotPolicy, Config
 from raftkit_core.types.ids import NodeId
 

@@ -4,8 +4,6 @@ The leader uses these records to limit the requests in flight and to keep the en
 is immutable and holds positions only, never entries.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.types.log_id import LogId

@@ -6,8 +6,6 @@ index: an index may be truncated and written again, and the old write must not c
 ``flushed_log_id`` therefore never covers an entry of the current log that a crash could lose.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TypeAlias
 

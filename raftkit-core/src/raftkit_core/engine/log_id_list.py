@@ -4,8 +4,6 @@ One item for each leader is enough, because a leader's entries are consecutive. 
 ids never decrease.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from operator import attrgetter
 

@@ -4,8 +4,6 @@ A size for each entry would take too much memory, so only checkpoints are kept, 
 may be too large, but never leaves out bytes that were added.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 
 PRECISION = 128

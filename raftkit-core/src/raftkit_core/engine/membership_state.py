@@ -4,8 +4,6 @@ A configuration is used as soon as its entry is appended, committed or not. Ther
 so that a truncation can always return to the committed one.
 """
 
-from __future__ import annotations
-
 from raftkit_core.types.log_id import LogId, index_of, log_id_le, log_id_lt
 from raftkit_core.types.membership import StoredMembership
 

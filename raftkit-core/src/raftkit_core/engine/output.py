@@ -4,8 +4,6 @@ Commands leave in the order they were added. ``queue`` is always the same list o
 reference to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftkit_core.engine.commands import Command

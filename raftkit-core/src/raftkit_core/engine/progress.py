@@ -12,8 +12,6 @@ A conflict, error or reconnect raises ``epoch``, drops what is in flight and ret
 Responses count only under the current epoch.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import Enum
 from typing import Final

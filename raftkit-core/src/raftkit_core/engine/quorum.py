@@ -6,8 +6,6 @@ voters.
 It is recomputed each time: that is cheap, and an incremental version could commit to a minority by mistake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from raftkit_core.types.log_id import LogId

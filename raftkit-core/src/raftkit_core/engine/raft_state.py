@@ -6,8 +6,6 @@ Invariants: ``purged ≤ committed ≤ last_log_id`` and ``submitted ≤ committ
 is at most the snapshot's end, or what a durable machine has applied.
 """
 
-from __future__ import annotations
-
 from raftkit_core.engine.io_state import IoState
 from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.log_sizes import LogSizes

@@ -4,8 +4,6 @@ A result must not depend on where a batch begins or ends, or on how a store page
 nodes.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Iterable, Sequence

@@ -1,8 +1,6 @@
 """Checks the types of the arguments of calls for records and leases. Nodes and remote clients share these checks, so
 that both refuse the same mistakes with the same words."""
 
-from __future__ import annotations
-
 import reprlib
 from typing import Any, Literal, get_args, get_origin
 

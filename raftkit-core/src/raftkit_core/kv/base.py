@@ -1,7 +1,5 @@
 """Base class of the memory, SQLite and Redis machines for ``kv/1``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkit_core.kv.rules import parts_of

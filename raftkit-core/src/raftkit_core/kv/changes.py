@@ -1,7 +1,5 @@
 """The changes of one applied batch: how a machine reports them with its results, and how watches read them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import count

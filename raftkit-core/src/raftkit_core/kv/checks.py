@@ -1,7 +1,5 @@
 """Checks the commands of level 3 for what their types cannot express, before they may enter the log."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from datetime import timedelta

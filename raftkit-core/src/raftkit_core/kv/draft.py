@@ -1,7 +1,5 @@
 """The state of a ``kv/1`` machine with the changes of one batch on top, before the machine has stored them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

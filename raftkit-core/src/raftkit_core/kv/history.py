@@ -4,8 +4,6 @@ The machines store only the present. A record that has not changed since the rev
 finds those with a filter. Every other record of that time is the previous record of a change in the node's ring buffer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from heapq import merge
 from itertools import islice

@@ -1,7 +1,5 @@
 """Finds the changes of a few keys among many, so that a watch that is behind need not read all of them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 

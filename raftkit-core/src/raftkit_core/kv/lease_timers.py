@@ -1,7 +1,5 @@
 """The deadlines of the leases of ``kv/1``, as one leader counts them on its own clock."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Answers the queries for records and leases, for all ``kv/1`` machines."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from raftkit_core.errors import BadCommand, BadRequest

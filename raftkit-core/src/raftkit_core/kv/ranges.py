@@ -1,7 +1,5 @@
 """Turns ranges of bytes into bounds on text, and selects the records that a :class:`Range` asks for."""
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections.abc import Sequence

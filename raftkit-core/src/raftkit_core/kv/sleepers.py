@@ -1,7 +1,5 @@
 """The watches that wait for a change, indexed by their keys, so that a change wakes only those that it concerns."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The rules never write: they return what the machine must store. They are corouti
 stores that wait for a server and stores that do not. The latter call :func:`run_now`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol
 

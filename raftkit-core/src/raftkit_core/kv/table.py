@@ -16,8 +16,6 @@ UTF-8 has no byte ``FF`` and no key has revision 0, so the kinds cannot be confu
 of the first kind, which is all that earlier releases wrote. So no row is ever converted.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeAlias

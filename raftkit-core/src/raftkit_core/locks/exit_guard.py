@@ -6,8 +6,6 @@ each lookup, and keeps a weak reference to it. When the callable is destroyed, t
 runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial

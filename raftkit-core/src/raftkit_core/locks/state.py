@@ -4,8 +4,6 @@ A session queues a lock request for a name; the request stays until it is releas
 :meth:`LockTable.grant` grants requests strictly in queue order, while capacity allows. Pure and deterministic.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Mapping

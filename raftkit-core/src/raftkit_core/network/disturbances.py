@@ -1,7 +1,5 @@
 """Simulated faults of the in-process network: lost, refused and delayed messages, and hooks that inspect messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

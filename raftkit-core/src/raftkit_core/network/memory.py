@@ -5,8 +5,6 @@ Calls use the same frames, channels and handshakes as between processes, so that
 shipped. Tests can add network faults to a hub (``network/disturbances.py``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable

@@ -1,8 +1,6 @@
 """What a node with ``initial_cluster`` or ``join`` does when it has opened: it bootstraps a cluster or finds its own,
 and makes sure that it serves beside no other."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence

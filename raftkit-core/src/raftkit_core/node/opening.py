@@ -1,7 +1,5 @@
 """What ``open_raft`` returns: a node that is started with ``async with``, ``await`` or ``with``."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable, Coroutine, Generator

@@ -1,7 +1,5 @@
 """Lets backups and health checks use an embedded node as they use a client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from typing import Any

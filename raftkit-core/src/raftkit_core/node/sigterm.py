@@ -4,8 +4,6 @@ By default Python ends the process at once. Programs that handle SIGTERM themsel
 handler.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal

@@ -5,8 +5,6 @@ elected to change the membership. The log stays unchanged. The addresses are sav
 beside the log, and used until the log has a newer membership.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -9,8 +9,6 @@ sha256 over all bytes before it. Nothing follows. The file is written under a te
 durable, so an incomplete backup never has the final name.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """Predicts a rolling deploy of a replicated class: it restores a saved snapshot with the new code, as a node would."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path

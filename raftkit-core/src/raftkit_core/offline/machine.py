@@ -1,8 +1,6 @@
 """Takes snapshots of a stopped node's durable state machine. A copy of a store needs such a snapshot if the log has
 been purged and no longer contains the whole state."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import errno

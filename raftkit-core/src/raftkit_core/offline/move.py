@@ -10,8 +10,6 @@ the membership records for each node so that replaced data is detected.
   target may be used, so there are never two of them.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

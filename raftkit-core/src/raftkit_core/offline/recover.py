@@ -9,8 +9,6 @@ The new cluster id is saved first, with a flag that keeps the node from starting
 that. In the other order the survivor would for a moment be a majority of one in the old cluster.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Protocol

@@ -3,8 +3,6 @@
 No node runs meanwhile, so no timer fires and no member is contacted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Removes deleted data from the files of a stopped node."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.errors import StorageError

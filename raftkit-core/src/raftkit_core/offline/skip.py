@@ -1,8 +1,6 @@
 """Implements ``raftkit storage skip``: records the request to skip an entry that crashes the state machine, or
 withdraws it. The running nodes then agree on it (``requests/skips.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

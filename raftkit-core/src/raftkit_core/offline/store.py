@@ -1,7 +1,5 @@
 """Opens the store of a stopped node (its log, snapshots and identity record), with an exclusive lock."""
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import AsyncIterator, Callable

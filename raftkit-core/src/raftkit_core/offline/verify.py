@@ -1,7 +1,5 @@
 """Reads everything in a store and reports damage. Changes nothing."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import re

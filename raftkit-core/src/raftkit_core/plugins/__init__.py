@@ -9,8 +9,6 @@ missing package. ``transport`` is the base class for a network whose library car
 Names are imported on first use (PEP 562), so that importing ``hookimpl`` loads only pluggy.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftkit_core.util.lazy import lazy_names

@@ -4,8 +4,6 @@ The hints install raftkit's packages from source or git, never by name. The proj
 so pip could otherwise install a stranger's package.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """A trace of loading plugins, for ``RAFTKIT_TRACE_PLUGINS=1`` and ``raftkit plugins trace``."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Adapter URLs: how a user names an adapter and its options."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Checks the times that the methods of the recipes take."""
 
-from __future__ import annotations
-
 from numbers import Number
 
 

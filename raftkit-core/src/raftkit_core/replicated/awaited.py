@@ -1,7 +1,5 @@
 """The async form of a blocking connection, for a call that is awaited or has a timeout."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks one type, default or initial value that a replicated class declares, and says how to correct it."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections import deque

@@ -1,8 +1,6 @@
 """The methods with which an operator sees, retries and drops failed timers. Each class whose commands run on the
 leader gets them, unless it uses their names."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any
 

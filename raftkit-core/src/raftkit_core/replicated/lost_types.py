@@ -1,7 +1,5 @@
 """Refuses annotations that Python accepts, and of which the encoding would lose a part without any error."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping, MutableSet, Set
 from contextlib import suppress

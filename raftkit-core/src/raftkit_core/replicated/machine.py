@@ -1,7 +1,5 @@
 """Makes the state machine class for a replicated class."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from math import inf

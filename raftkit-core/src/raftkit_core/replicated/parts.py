@@ -1,7 +1,5 @@
 """Parts: replicated classes that other replicated classes hold as attributes."""
 
-from __future__ import annotations
-
 from raftkit_core.replicated.base import Replicated
 
 

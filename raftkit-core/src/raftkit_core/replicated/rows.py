@@ -1,8 +1,6 @@
 """Turns the snapshot frames and the effects of a replicated class into rows. This runs on the reader's side, so it
 costs the nodes nothing. With the class, keys and values get their types; without it, they are JSON-like data."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime

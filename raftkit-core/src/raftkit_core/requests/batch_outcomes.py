@@ -1,7 +1,5 @@
 """The leader's part of :mod:`.forward_batches`: proposes a batch, and keeps its outcomes until they are sent."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

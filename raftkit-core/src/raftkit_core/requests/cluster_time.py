@@ -4,8 +4,6 @@ Nodes learn the time only from the timestamps of log entries, so it stands still
 needs the time, the leader commits a *tick*: an entry that does nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

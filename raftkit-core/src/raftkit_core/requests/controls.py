@@ -1,8 +1,6 @@
 """Controls of a running node: triggering actions by hand, changing settings, and exporting and importing
 snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Turns a command into the payload of a log entry, and checks it against the cluster's levels and limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

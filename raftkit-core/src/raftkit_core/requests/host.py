@@ -1,7 +1,5 @@
 """The door through which a service, raftkit's own or a plugin's, reaches its node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence

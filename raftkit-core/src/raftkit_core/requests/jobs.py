@@ -1,7 +1,5 @@
 """The one owner of a node's background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine

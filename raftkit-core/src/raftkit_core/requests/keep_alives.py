@@ -16,8 +16,6 @@ A leader that is cut off gets no read index. The callers still check their own e
 remaining times that a leadership transfer has passed on.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

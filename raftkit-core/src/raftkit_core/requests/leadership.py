@@ -1,7 +1,5 @@
 """A period in which this node leads, as a service's job and as ``raft.leadership()`` get it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext

@@ -6,8 +6,6 @@ cluster never calls a member of the original, and a member that is down is never
 settings, where a process with an outdated copy of its data may still run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Lists the fields of an operation, so that a node can refuse one of which it would drop a part."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, get_origin
 

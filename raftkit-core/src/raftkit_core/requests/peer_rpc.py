@@ -1,7 +1,5 @@
 """Handles requests from peers: checks the sender's identity, then asks the engine."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

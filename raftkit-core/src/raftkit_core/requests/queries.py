@@ -1,7 +1,5 @@
 """What a query of a class and its caller tell each other. ``services/classes/queries.py`` runs the query."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass

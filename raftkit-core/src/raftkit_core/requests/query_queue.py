@@ -7,8 +7,6 @@ Each type of query has its own queue, so a slow one does not delay a quick one.
   as the state machine has lately finished in ``QUERY_SHARE`` of a timeout. The others wait for at most that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable

@@ -1,7 +1,5 @@
 """Watches a query on any state machine: yields its result, and again each time the result changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context

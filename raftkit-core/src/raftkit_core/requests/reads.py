@@ -4,8 +4,6 @@ A follower asks the leader for the position, in one call for all waiting reads. 
 been sent yet: an earlier one may return a position older than a write that this reader has already seen acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

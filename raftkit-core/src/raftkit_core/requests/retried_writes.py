@@ -1,7 +1,5 @@
 """A node's part of ``retry_writes``; ``sessions/retried_writes.py`` has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count

@@ -1,7 +1,5 @@
 """Sends a probe to every node that a list of seed addresses stands for."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Client sessions on the leader: open, keep alive, close."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Protocol

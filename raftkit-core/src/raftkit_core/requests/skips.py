@@ -13,8 +13,6 @@ the operator ran the command coordinates its own request.
 Only the requester decides, and a node reports only what is durable. So a request cannot be both dropped and final.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping

@@ -6,8 +6,6 @@ cannot vote twice or lead twice. If no process answers at the address, a candida
 address has changed must be electable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ no command in the log since the watch's position may have changed a watched key.
 any key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from weakref import WeakValueDictionary

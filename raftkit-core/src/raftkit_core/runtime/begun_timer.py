@@ -1,7 +1,5 @@
 """What a leadership transfer tells the next leader about timers; see ``TimerGuard``."""
 
-from __future__ import annotations
-
 
 class BegunTimer:
     """The timer that a leader has last begun alone. Only that leader's process and the target of its transfer know it.

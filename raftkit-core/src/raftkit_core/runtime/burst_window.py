@@ -9,8 +9,6 @@ batches, each of which is taken to cost ``fixed + commands * each`` seconds::
 The second term keeps the state machine busy although each refill must first be stored by a quorum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -4,8 +4,6 @@ The event loop would only log the error. The callback's work would stay half don
 wait for ever in a node that looks healthy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Protocol

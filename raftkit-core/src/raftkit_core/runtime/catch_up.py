@@ -3,8 +3,6 @@
 The measure is a time and not a number of entries, so a node that keeps pace with many writes is never called behind.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raftkit_core.engine.engine import Engine

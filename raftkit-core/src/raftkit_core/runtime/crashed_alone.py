@@ -1,7 +1,5 @@
 """Explains why the only member of a cluster refuses an edit that it would have taken after an orderly stop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -5,8 +5,6 @@ snapshot. A busy event loop notices the end of a write late, by an unknown part 
 estimates, and each errs on the side that transfers no leadership.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The engine as code outside the loop sees it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

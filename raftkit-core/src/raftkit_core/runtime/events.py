@@ -5,8 +5,6 @@ what happened.
 kept. They are information only: no decision of the node depends on them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 

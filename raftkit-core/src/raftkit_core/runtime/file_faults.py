@@ -3,8 +3,6 @@
 ``services/damage/`` does the repairs, and registers here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

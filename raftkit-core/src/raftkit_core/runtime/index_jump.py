@@ -8,8 +8,6 @@ index when the cluster was created.
 The index only ever jumps forward, and only on a node that is the sole voter or pinned (``engine/handlers/restore.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """The one rule for "this node leads and is ready", and for the time since which the silence of others counts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Every node applies every grant, so a client waits at the node that it talks to, 
 spurious, so callers check the state again, but no change is missed. A wake-up costs the same however many others wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raftkit_core.errors import Stopped

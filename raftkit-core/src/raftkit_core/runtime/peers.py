@@ -4,8 +4,6 @@ Connections outlive leaderships and follow address changes in the membership. Tr
 shielded from their faults here: one that raises, returns a wrong type or ignores its timeout fails only that call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Container, Iterator, Mapping

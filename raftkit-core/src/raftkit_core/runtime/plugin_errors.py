@@ -4,8 +4,6 @@ Each turns a check or a limit off, so none may pass in silence. The first error 
 and the node's status lists the method while it fails.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from math import inf

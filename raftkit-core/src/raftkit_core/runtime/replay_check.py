@@ -6,8 +6,6 @@ index with the hash of all results up to it. A replay that differs from a receip
 stops the node.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from zlib import crc32

@@ -4,8 +4,6 @@ The same code can compute other results there; ``sum`` rounds differently from 3
 identity records the version. Stores of 0.1.24 and earlier have none, so they cannot be checked.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import aclosing
 from zlib import crc32

@@ -6,8 +6,6 @@ to replicate to a peer; each attempt is called an epoch. The first failure ends 
 back-off. Heartbeats are sent separately, so that no append or snapshot delays them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

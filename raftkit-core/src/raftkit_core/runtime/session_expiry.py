@@ -12,8 +12,6 @@ leader uses them only if no entry was added between the transfer request and its
 must renew a session after sending the times, it first commits an entry to invalidate them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush, nsmallest
 from math import ceil

@@ -25,8 +25,6 @@ After a failed transfer, ``replication.py:ReplicationStream.snapshot_failed`` ba
 again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

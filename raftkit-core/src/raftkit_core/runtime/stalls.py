@@ -5,8 +5,6 @@ it. Timing never changes what a call returns or raises. Plugin code is timed per
 timed in steps, each from one suspension to the next, because it blocks the event loop only while it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

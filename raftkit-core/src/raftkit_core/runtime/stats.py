@@ -4,8 +4,6 @@ Measuring must not slow down writes, so there is one measurement for each operat
 grow, and cover the time since the node started.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks at a start that edited code can read the commands that it is going to replay."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress

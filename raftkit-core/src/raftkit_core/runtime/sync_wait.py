@@ -4,8 +4,6 @@ A fast disk syncs in less time than the event loop needs to sleep, be woken and 
 runs during the wait, so it has a time limit, pauses while writes are slow, and is off if nodes share an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from weakref import WeakKeyDictionary, WeakSet

@@ -3,8 +3,6 @@
 Each group reports its size at each tick, and trims only its own tail. So groups may run in different threads.
 """
 
-from __future__ import annotations
-
 BUDGET_BYTES = 16 * 1024 * 1024
 """As much as one group keeps if it is alone. The groups may exceed it by a quarter, so that they trim much at once."""
 

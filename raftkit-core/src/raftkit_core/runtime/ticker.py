@@ -4,8 +4,6 @@ Ticks are due at fixed multiples of the period, so they do not drift, and all gr
 ticks are skipped, so a pause causes no burst. An idle node skips the ticks that would find nothing to do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import ceil

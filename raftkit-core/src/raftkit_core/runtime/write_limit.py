@@ -6,8 +6,6 @@ the leader appends only as many bytes as a quorum has reported space for. Comman
 and so are raftkit's own commands, such as those for locks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple

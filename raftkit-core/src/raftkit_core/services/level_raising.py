@@ -10,8 +10,6 @@ minute before a level rises also passes while it is stopped, counted from its fi
 program that always ends sooner gets the level at a later start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Takes the snapshot of a state machine, whose ``snapshot`` returns either the chunks or an awaitable of them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable
 from contextlib import aclosing, asynccontextmanager
 from typing import TypeGuard, cast

@@ -1,7 +1,5 @@
 """What an export and the change feed give to their reader."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

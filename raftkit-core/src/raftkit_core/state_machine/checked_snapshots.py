@@ -4,8 +4,6 @@ The node purges the log behind a published snapshot, so one that cannot be resto
 types and paths but no values, because they are shown in the node's status.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

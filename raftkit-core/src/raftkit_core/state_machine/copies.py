@@ -1,7 +1,5 @@
 """Copies a command's result, which may be a part of the state that the next command changes."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from contextlib import suppress
 from copy import copy, deepcopy

@@ -7,8 +7,6 @@ before they work together. Each node also saves the description with its data, s
 reported.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import re

@@ -4,8 +4,6 @@ Python's own recursion limit depends on its version and the caller's depth. If t
 can be decoded, one node could apply an entry that another node refuses.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

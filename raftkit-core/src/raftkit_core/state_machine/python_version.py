@@ -1,7 +1,5 @@
 """The minor version of Python, on which the results of the application's commands may depend."""
 
-from __future__ import annotations
-
 import sys
 
 from raftkit_core.state_machine.effects import EffectMachine

@@ -4,8 +4,6 @@ A session recognises a retry by its bytes, and each node that receives the retry
 a set of strings differs between processes.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

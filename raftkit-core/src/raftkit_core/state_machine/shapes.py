@@ -1,7 +1,5 @@
 """Finds the types that a state has at each of its paths, to tell whether a snapshot gives them back."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

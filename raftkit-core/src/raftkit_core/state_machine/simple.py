@@ -23,8 +23,6 @@ class Counter(SimpleStateMachine):
         self.value = state
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import logging

@@ -1,8 +1,6 @@
 """Encodes the state of a state machine piece by piece, so that the node can keep applying commands between the
 pieces."""
 
-from __future__ import annotations
-
 import copy
 import heapq
 from collections.abc import Callable, Iterable, Iterator

@@ -4,8 +4,6 @@ It consists of the rows of ``storage/rows.py``. A row is ``["folder", name]``, `
 the last file. A name is relative, has ``/`` between its parts, and comes after the name of its folder.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

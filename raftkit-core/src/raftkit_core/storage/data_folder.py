@@ -5,8 +5,6 @@ crash at any point is harmless. The next start finishes the move, and every stor
 needs a rejoin from its first write. Such a store can never bootstrap a second cluster.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Chooses the storage of a node that names none, by what its data folder holds."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote

@@ -1,8 +1,6 @@
 """Turns the errors of the operating system and of database drivers into raftkit's, and ends a handle whose write has
 failed."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Iterator

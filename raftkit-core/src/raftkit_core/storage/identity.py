@@ -1,7 +1,5 @@
 """Checks that stored data belongs to the node that opens it. Log storages and durable state machines call them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.errors import IdentityError

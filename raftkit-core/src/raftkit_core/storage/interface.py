@@ -1,7 +1,5 @@
 """Contracts of log and snapshot storage, as numbered clauses. The conformance kit tests them on every adapter."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from typing import ClassVar

@@ -4,8 +4,6 @@ A :class:`MemoryDisk` outlives the storages opened on it, so a node can be stopp
 node that loses its ``MemoryDisk`` loses its vote, so it must not restart under its old node id.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Callable, MutableSequence, Sequence
 

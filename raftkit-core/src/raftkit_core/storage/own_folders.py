@@ -1,7 +1,5 @@
 """Finds the folder that belongs to one adapter as a whole, like that of RocksDB, and not only some files in it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Remembers where a folder was when the node started, to tell a deletion from a changed link or a detached volume."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -4,8 +4,6 @@ Only ``open`` returns the identity, and a handle may refuse to be opened twice. 
 which can be made only for a storage that came from a URL.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -9,8 +9,6 @@ entry that crashes the node: after a crash, the node applies the suspect entries
 there beforehand. A record that is torn, or of another store or cluster, fails its checksum and is ignored.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import struct

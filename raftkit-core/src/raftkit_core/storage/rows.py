@@ -4,8 +4,6 @@ Each row is MessagePack behind its length in four bytes, and a length of zero en
 order give equal bytes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The replicated state of autopilot, which is part of the system machine."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

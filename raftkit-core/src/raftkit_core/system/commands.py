@@ -1,8 +1,6 @@
 """Commands of the system machine, raftkit's built-in state machine for sessions and locks. They are written to the log
 in entries addressed to ``system/1``."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 import msgspec

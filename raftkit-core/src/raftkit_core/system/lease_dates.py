@@ -4,8 +4,6 @@ The ids of leases grow with the log. So one *mark* dates all leases up to its id
 lease that was kept alive has a time of its own, its *renewal*. ``services/leases/dating.py`` writes both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftkit_core.system.commands import DateLeases

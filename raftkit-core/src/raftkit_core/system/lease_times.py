@@ -1,8 +1,6 @@
 """A table of times by the id of a lease, kept in the form that a snapshot has. So a million take 27 MB, and a snapshot
 neither sorts nor encodes them."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping

@@ -6,8 +6,6 @@ they may differ without harm. Computing outcomes differently needs a new feature
 seem to differ.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,8 +1,6 @@
 """The system machine's section of a snapshot, and its records. There may be a million dates of leases among them, so
 those are kept apart, and read in steps."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping
 from io import BytesIO

@@ -6,8 +6,6 @@ Names are resolved on first use (PEP 562): pytest imports this package in every 
 must be cheap.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftkit_core.util.lazy import lazy_names

@@ -1,7 +1,5 @@
 """Runs each ``async def`` test in a fresh event loop, and fails it if it leaks a task or an unhandled error."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Awaitable, Callable, Iterator

@@ -5,8 +5,6 @@ they can be stopped, killed and started again; the in-memory network between the
 On an event loop with virtual time, no real time passes and the same seed gives the same behaviour.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence

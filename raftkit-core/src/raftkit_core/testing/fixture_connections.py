@@ -1,7 +1,5 @@
 """What the fixtures give to an application in place of its client. Only the test's end closes them."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from raftkit_core.node.blocking import SyncRaft

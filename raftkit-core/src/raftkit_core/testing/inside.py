@@ -1,7 +1,5 @@
 """A read-only view of a running node, for tests and the simulator."""
 
-from __future__ import annotations
-
 from raftkit_core.engine.engine import Engine
 from raftkit_core.locks.state import LockTable
 from raftkit_core.node.raft import Raft

@@ -1,7 +1,5 @@
 """Finds what a rehearsed method began and did not finish: a call without ``.result()``, or ``after(…)`` alone."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from types import FrameType, NoneType

@@ -1,7 +1,5 @@
 """What the kit must know about file descriptors, on each system."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

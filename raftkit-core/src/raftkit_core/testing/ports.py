@@ -5,8 +5,6 @@ owns a range of them for as long as it lives, by keeping the first port of that 
 all the others. If more processes run than there are ranges, the later ones share a range with its owner.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import socket

@@ -6,8 +6,6 @@ the harshest reading of POSIX, so a store that survives here survives on every f
 through Python and cannot be watched, except for SQLite: see ``sqlite_commits``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -11,8 +11,6 @@ Every pytest run in an environment with raftkit-core loads it, so it imports not
 found.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import threading

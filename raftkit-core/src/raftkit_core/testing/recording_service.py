@@ -1,7 +1,5 @@
 """A :class:`RaftService` that records every call, for testing transports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Finds the calls and changes that a cluster with default settings would refuse for their size."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

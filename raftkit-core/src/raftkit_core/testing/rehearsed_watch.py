@@ -1,8 +1,6 @@
 """The watch of a query on a rehearsed object. Only time and other callers can change its result. So it gives other
 threads and tasks a moment, if there are any, and then moves the clock."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sized

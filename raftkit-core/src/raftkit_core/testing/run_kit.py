@@ -5,8 +5,6 @@ pytest must be installed (the cases use it), but nothing is collected: each case
 folder and a new event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

@@ -7,8 +7,6 @@ checkpoint or a sync of the file or its write-ahead log follows. A checkpoint sy
 database file, which a reader can prevent.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

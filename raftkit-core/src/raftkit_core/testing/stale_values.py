@@ -1,8 +1,6 @@
 """Finds a command that changes a list or record which was kept from an earlier call, for example by ``lru_cache``.
 Such an object is no longer a part of the state, so a node would lose the change."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Hashable, Iterable, Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ subprocesses are refused, and threads do not exist: ``run_in_executor`` runs the
 iteration, so that the caller continues first, as with a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import selectors

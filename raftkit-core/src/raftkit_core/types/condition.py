@@ -1,7 +1,5 @@
 """Preconditions of a write, checked when it is proposed."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.types.log_id import LogId

@@ -1,7 +1,5 @@
 """The data of a replicated class as it is shown, followed and corrected from outside the class."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.types.metrics import IndexStats

@@ -1,7 +1,5 @@
 """The alarm raised when a node's state differs from that of other nodes, or from its own before a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

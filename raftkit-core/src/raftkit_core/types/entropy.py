@@ -1,7 +1,5 @@
 """Randomness for the engine, passed as an argument."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

@@ -1,8 +1,6 @@
 """A compact in-memory log. Consecutive entries of one leader and kind form a *run*, which is stored as one sequence of
 payloads and one of times instead of one object per entry."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, MutableSequence, Sequence
 from itertools import accumulate, chain, islice, repeat

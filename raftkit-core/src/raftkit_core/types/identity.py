@@ -1,7 +1,5 @@
 """The identity of a store (one node's stored data). It is saved beside the log and checked when the store is opened."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,8 +1,6 @@
 """Feature levels of state machines (numbered versions of their commands and state), as nodes report them to peers and
 save them with their data."""
 
-from __future__ import annotations
-
 import msgspec
 
 

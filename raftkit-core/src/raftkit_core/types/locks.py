@@ -1,7 +1,5 @@
 """Commands and results for locks, semaphores, elections and registries."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """Log ids, and comparisons in which None is the lowest."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """Cluster membership: nodes, voter configurations, and the ways to change them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 

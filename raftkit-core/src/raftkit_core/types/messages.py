@@ -1,8 +1,6 @@
 """Messages between peers. A response carries the id of its sender's stored data (the store id). It does not count if
 the membership records another id for that node, because the node's data was then lost or replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Metrics and events of a node."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 import msgspec

@@ -1,7 +1,5 @@
 """Security settings of a node: file names and rules. They contain no secrets, so they may be shown."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

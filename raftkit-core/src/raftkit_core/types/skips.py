@@ -1,7 +1,5 @@
 """What nodes store and exchange to agree on skipping an entry. The protocol is described in ``requests/skips.py``."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

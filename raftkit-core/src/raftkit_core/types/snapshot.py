@@ -1,7 +1,5 @@
 """Snapshot metadata, and the interface to read a snapshot."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator

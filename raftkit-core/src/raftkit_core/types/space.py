@@ -1,7 +1,5 @@
 """A node's disk space and quota, and the optional adapter methods for monitoring and freeing space."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

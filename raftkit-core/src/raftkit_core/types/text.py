@@ -1,8 +1,6 @@
 """A subclass of ``str`` is text. Libraries return such values, but msgspec encodes only ``str`` itself, so each is
 converted where it enters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Any

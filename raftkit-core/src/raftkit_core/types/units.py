@@ -1,7 +1,5 @@
 """Parses durations and sizes such as ``250ms``, ``5s``, ``2m``, ``64MiB``."""
 
-from __future__ import annotations
-
 import re
 
 _QUANTITY = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*\Z", re.ASCII)

@@ -9,8 +9,6 @@ which gives the paper's one leader per term. So never write "reject if vote < mi
 ``vote_ge(new, mine)``.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.types.ids import Natural

@@ -1,7 +1,5 @@
 """Keeps the calls of one thread behind the commands that it has sent without waiting."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Protocol

@@ -1,7 +1,5 @@
 """A cancel scope: cancels a task while it is inside a block, and tells that cancellation apart from others."""
 
-from __future__ import annotations
-
 import asyncio
 
 INSIST_SECONDS = 0.05

@@ -1,7 +1,5 @@
 """Recognises a compressed file by its first bytes, and unpacks gzip."""
 
-from __future__ import annotations
-
 import gzip
 from io import BufferedIOBase, BufferedReader
 

@@ -1,7 +1,5 @@
 """Many deadlines with one timer, because a timer per call would be slow."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Protocol

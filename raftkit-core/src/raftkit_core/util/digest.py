@@ -1,7 +1,5 @@
 """A hash of a state machine's state, computed from its snapshot, for comparing the states of nodes."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 

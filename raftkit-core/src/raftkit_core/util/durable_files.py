@@ -4,8 +4,6 @@ A file's content is durable after :func:`sync_file`, its name after :func:`sync_
 for a small file. All functions block and raise OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

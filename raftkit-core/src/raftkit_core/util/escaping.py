@@ -1,7 +1,5 @@
 """Escapes the text of an application's exception, so that it can be written as UTF-8 and cannot forge a log line."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

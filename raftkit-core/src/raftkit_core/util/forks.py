@@ -6,8 +6,6 @@ Python's hook reports ``os.fork`` at once. A server such as uWSGI forks in C wit
 fork by its process id when it first uses raftkit.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

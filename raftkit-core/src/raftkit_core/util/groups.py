@@ -1,7 +1,5 @@
 """Names the group in log records and in advice, for programs that run several. ``default`` is never named."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tells addresses that only this machine can reach from others, and free ports from taken ones."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Lets a package import its public names at their first use (PEP 562), so that importing the package is cheap."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Writes files that get their name only when they are complete, such as backups."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

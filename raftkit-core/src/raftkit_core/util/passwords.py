@@ -1,7 +1,5 @@
 """Hides the passwords in a URL, which may be invalid: people paste passwords without escaping them."""
 
-from __future__ import annotations
-
 import os
 import re
 from urllib.parse import unquote

@@ -3,8 +3,6 @@
 A block counts only if, on its line, nothing but blanks or an END marker precedes BEGIN. All other text is ignored.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

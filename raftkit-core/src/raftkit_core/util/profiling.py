@@ -1,7 +1,5 @@
 """Sets a ``sys.setprofile`` hook safely."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

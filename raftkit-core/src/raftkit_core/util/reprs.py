@@ -3,8 +3,6 @@
 That of a client or node ends with its ``id``, as Python's own does: caches make their keys of the arguments' ``repr``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 

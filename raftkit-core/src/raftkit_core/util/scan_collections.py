@@ -1,8 +1,6 @@
 """With ``freeze_gc``, keeps the garbage collector from visiting the copies of a scan several times, or all of them in
 one pause."""
 
-from __future__ import annotations
-
 import gc
 from threading import RLock
 

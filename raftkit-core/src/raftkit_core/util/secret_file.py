@@ -1,7 +1,5 @@
 """Follows the file with a cluster's secrets, so that a running node takes part in their replacement."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Quotes the paths, names and URLs in the commands that hints suggest."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ is right only if every node gets the same error. A shortage strikes one process 
 caller, or stop the node.
 """
 
-from __future__ import annotations
-
 import errno
 
 _CODES = (errno.ENOMEM, errno.EMFILE, errno.ENFILE)

@@ -1,8 +1,6 @@
 """Marks the methods whose calls ``raftkit_core.tracing`` shows as spans. They are wrapped only while tracing is on, so
 they cost nothing otherwise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

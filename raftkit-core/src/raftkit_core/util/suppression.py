@@ -1,8 +1,6 @@
 """Reads and sets OpenTelemetry's switches for suppressing spans. It has no documented interface for them, so only this
 module knows their keys. Nothing here imports OpenTelemetry."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ raftkit makes each task with ``asyncio.Task(…)``, or with :func:`as_future`. `
 use the host's task factory, and an eager one runs the task before the caller has stored it or finished its own setup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 Notepad writes a byte order mark, PowerShell's ``>`` writes UTF-16, both write ``\\r\\n``.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

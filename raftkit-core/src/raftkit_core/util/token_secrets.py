@@ -1,7 +1,5 @@
 """Makes the secret of an access token, and refuses a secret that is given in place of its file."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Converts the results of commands and queries to the type that the caller names."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Hints that name the package to upgrade when an adapter lacks a feature."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """Counts the calls in progress, by key."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 An invalid request raises ``BadRequest`` or ``RequestTooLarge`` with a message that names the invalid part.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Collection

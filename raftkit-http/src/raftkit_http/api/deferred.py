@@ -4,8 +4,6 @@ A handler puts :func:`deferred_list` or :func:`deferred` into its document in pl
 response takes the memory of those, and not that of their encoding, which in JSON may be six times as large.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Adjusts the schemas of an OpenAPI document to how generators of clients read them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any
 

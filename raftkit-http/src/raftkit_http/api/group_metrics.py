@@ -4,8 +4,6 @@ Prometheus's writer formats a whole metric at once, which would block the event 
 formats one group in each step, and this module joins the sections.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping

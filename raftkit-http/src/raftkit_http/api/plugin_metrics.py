@@ -1,7 +1,5 @@
 """Adds the collectors of plugins to a node's metrics. Prometheus would reject the whole page for one bad line."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Container, Coroutine, Iterable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ Every caller learns the error code, whether the request took effect, and whether
 configured, every caller is an admin.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """How much memory the result of a key-value command may take, known before the command runs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkit_core import Config

@@ -1,7 +1,5 @@
 """Sends large responses, and refusals of requests whose body has not been read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import aclosing
 

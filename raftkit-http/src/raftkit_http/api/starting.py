@@ -1,7 +1,5 @@
 """Answers at the address for clients while a node starts: ``/livez`` with 200, and everything else with 503."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Request timeouts that share one timer, because a timer for each request slows small requests down."""
 
-from __future__ import annotations
-
 import asyncio
 from types import TracebackType
 

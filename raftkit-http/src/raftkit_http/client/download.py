@@ -1,7 +1,5 @@
 """Downloads a snapshot or an export from a node. A snapshot is checked against the digest that the node sent."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncGenerator, Callable

@@ -1,7 +1,5 @@
 """Reads a list of keys in pages, which all show one revision."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 

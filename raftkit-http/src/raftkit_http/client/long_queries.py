@@ -1,7 +1,5 @@
 """Tells a long query from a frozen node or a dead connection, so that the query runs on one node only."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable

@@ -1,7 +1,5 @@
 """Resolves the host names of a client, so that a slow name server delays only the calls that need it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

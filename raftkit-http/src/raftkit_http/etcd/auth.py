@@ -1,7 +1,5 @@
 """Tokens for etcd's clients. The password of any user name is a raftkit token, which also decides the role."""
 
-from __future__ import annotations
-
 import base64
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """What etcd's clients ask about the cluster: its version, health, members and status."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from raftkit_http.api.middleware import Call

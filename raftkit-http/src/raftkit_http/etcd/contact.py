@@ -1,7 +1,5 @@
 """The gateway's check of a node's contact with its leader, which etcd makes only if the client asks for it."""
 
-from __future__ import annotations
-
 from raftkit_core.errors import QuorumNotEnough
 from raftkit_http.api.middleware import Call
 from raftkit_http.etcd.failures import Code, EtcdError

@@ -3,8 +3,6 @@
 Clients recognise some errors by their message, so those have etcd's exact words.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``/v3/kv``: translates ranges, puts, deletions and transactions to commands of ``kv/1``, and their results back."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """``/v3/lease``: grants, renews, revokes and describes leases. etcd counts their time in whole seconds."""
 
-from __future__ import annotations
-
 from array import array
 
 from aiohttp import web

@@ -5,8 +5,6 @@ number, and bytes are base64, in which line breaks are ignored. A field that is 
 Unknown fields are ignored.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The routes of the gateway, with the role that each needs."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -7,8 +7,6 @@ As in etcd, a watch survives a loss of quorum, unless its client asks for a lead
 watch again once it has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

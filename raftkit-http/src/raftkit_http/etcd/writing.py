@@ -1,7 +1,5 @@
 """Proposes the commands of the gateway."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -4,8 +4,6 @@ With TLS, both sides need a certificate of the cluster's CA with the URI ``raftk
 checked, because a seed's name stands for many nodes, and is called at each of its IP addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The client side of a peer connection: an HTTP request that is upgraded to frames."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

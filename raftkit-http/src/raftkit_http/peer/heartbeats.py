@@ -6,8 +6,6 @@ each with its ticket, and the receiver treats them as if they had come on those 
 response this way is sent again alone, so combining never changes an outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Resolves the host names of peers, so that an election does not depend on the name server."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

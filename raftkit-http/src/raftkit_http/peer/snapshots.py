@@ -8,8 +8,6 @@ The response to the PUT begins when all bytes have been read. While the snapshot
 MessagePack nil every second, then one frame with the result. So the sender sees progress and needs no overall deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

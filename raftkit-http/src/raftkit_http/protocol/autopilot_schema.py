@@ -1,7 +1,5 @@
 """The bodies of the autopilot routes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from raftkit_core.types.autopilot import AutopilotPolicy, DiscoveredNode

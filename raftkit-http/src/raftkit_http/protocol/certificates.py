@@ -1,7 +1,5 @@
 """What messages say about a certificate that was refused, or that expires soon."""
 
-from __future__ import annotations
-
 import ssl
 import time
 

@@ -1,7 +1,5 @@
 """The bodies of the routes that show and administer a cluster: its members, leader, health, snapshots and restores."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -4,8 +4,6 @@ certificates that it has verified.
 The format: RFC 5280, section 4.1.
 """
 
-from __future__ import annotations
-
 import base64
 import ssl
 import time

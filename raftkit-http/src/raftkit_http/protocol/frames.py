@@ -6,8 +6,6 @@ sent, without a task, queue or timer for each. A WebSocket would be slower: it m
 aiohttp needs a task on each side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

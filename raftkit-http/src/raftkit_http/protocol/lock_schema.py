@@ -1,7 +1,5 @@
 """Request and response bodies of ``/v1/places``: locks, elections and registries. A "place" is a lock request."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """Text that a client sent, made safe for messages, log lines and terminals."""
 
-from __future__ import annotations
-
 _LENGTH_MAX = 300
 
 

@@ -1,7 +1,5 @@
 """Requests and responses for level 3 of ``kv/1``: records, ranges, conditional transactions and leases."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """The routes of autopilot: its status, its policy, and the discovery of nodes by a seed address."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from raftkit_core.errors import BadRequest, ConfigError

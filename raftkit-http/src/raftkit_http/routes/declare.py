@@ -1,7 +1,5 @@
 """The decorator with which a module declares its routes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes range deletions and the ends of leases to the audit log, because one such command can delete many keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,14 +1,12 @@
 """Serves the :mod:`.frames` of one connection: their window and queue, a task for each, and their responses."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -68,9 +66,6 @@ from raftkit_http.routes.write import (
     propose,
     wants_msgpack,
 )
-
-if TYPE_CHECKING:
-    pass
 
 FRAME_STEP_BYTES = 1024 * 1024
 """The node lets other asyncio tasks run once it has started to handle this many bytes of frames, or

@@ -1,7 +1,5 @@
 """Answers the keep-alives of leases in a ``reads`` frame, and the questions for their remaining time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ This node asks the other members over the peer connections. So clients need to r
 one origin.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 from msgspec.structs import replace
 

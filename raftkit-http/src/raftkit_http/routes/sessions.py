@@ -1,7 +1,5 @@
 """``/v1/sessions``: open a client session, keep it alive, close it; list and evict sessions."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from urllib.parse import unquote

@@ -1,8 +1,6 @@
 """``GET /v1/snapshot``: downloads the node's current snapshot in raftkit's snapshot file format, for
 ``raftkit snapshot save``."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -4,8 +4,6 @@ Such a page cannot read the response. But it can tell success from failure, for 
 which keys exist. Only some of its requests have ``Origin``; the others are known by their ``Sec-Fetch-*`` headers.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from ipaddress import IPv6Address, ip_address
 

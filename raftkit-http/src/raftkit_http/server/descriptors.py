@@ -1,7 +1,5 @@
 """Limits the connections of a listener to the file descriptors that the process may open."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

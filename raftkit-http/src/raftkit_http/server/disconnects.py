@@ -5,8 +5,6 @@ the request, with its body and its response, until a full garbage collection, an
 that catches the error removes the traceback.
 """
 
-from __future__ import annotations
-
 from types import TracebackType
 
 

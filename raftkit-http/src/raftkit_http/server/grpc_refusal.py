@@ -4,8 +4,6 @@ Such a client cannot read an HTTP/1 error, and would retry until its deadline. S
 (RFC 9113) to respond to the first call with the gRPC status UNIMPLEMENTED.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

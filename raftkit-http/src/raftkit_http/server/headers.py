@@ -1,7 +1,5 @@
 """Reads the headers of a request in a way that aiohttp 3 and 4 both offer."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 

@@ -19,8 +19,6 @@ idle           aiohttp's keep-alive timeout     closed
 =============  ===============================  ======================================================
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

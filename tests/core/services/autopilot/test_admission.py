@@ -1,7 +1,5 @@
 """Which announced nodes are admitted, and that a refusal has a reason and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 

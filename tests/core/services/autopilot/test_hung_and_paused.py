@@ -1,7 +1,5 @@
 """Autopilot with faults that only the simulator has: hung disks and paused processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """What autopilot does, and leaves alone, in each kind of outage."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The planner alone: its steps on random clusters, and the limit of members."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Autopilot after ``raftkit recover``, ``raftkit snapshot restore`` and ``raftkit storage restore``."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What autopilot tells operators: awaited steps, nodes that cannot join, and second clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """What a class can use, and what operators do, when the leader runs the commands."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

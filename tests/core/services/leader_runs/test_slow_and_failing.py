@@ -1,7 +1,5 @@
 """A slow command fails its caller and deposes no leader. A timer that fails is put off, listed, and can be dropped."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

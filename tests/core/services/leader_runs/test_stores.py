@@ -1,7 +1,5 @@
 """A class whose commands run on the leader, in a node's folder: replays, backups, and the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

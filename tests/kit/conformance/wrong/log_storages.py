@@ -4,8 +4,6 @@ Each is :class:`MemoryLogStorage` with one fault. If a real project had the same
 project.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Snapshot storages that are wrong on purpose, each in one way, and the case of the kit that must notice."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ This is the only code that makes a node leader. It does so only after a quorum o
 vote, and it counts the node's own vote only once that is durable.
 """
 
-from __future__ import annotations
-
 from raftkit_core.engine.candidate import Candidate
 from raftkit_core.engine.commands import BecomeLeader, SendPreVote, SendVote
 from raftkit_core.engine.handlers.leader import LeaderHandler

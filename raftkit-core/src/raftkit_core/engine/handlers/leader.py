@@ -4,8 +4,6 @@ Every entry that a leader creates passes through here, so no log id is used twic
 whole, and a refusal means that nothing entered the log.
 """
 
-from __future__ import annotations
-
 from raftkit_core.engine.handlers.log import LogHandler
 from raftkit_core.engine.handlers.replication import ReplicationHandler
 from raftkit_core.engine.handlers.server_state import ServerStateHandler, forward_to_leader

@@ -4,8 +4,6 @@ No other handler emits commands for entries. Each method updates the log's ids, 
 together with its command, so they always agree. A committed entry is never truncated.
 """
 
-from __future__ import annotations
-
 from raftkit_core.engine.commands import AppendInputEntries, DeleteConflictLog, PurgeLog
 from raftkit_core.engine.parts import EngineParts
 from raftkit_core.errors import CommitContradicted

@@ -4,8 +4,6 @@ The old and the new voters must never be able to decide separately. So voters ch
 and a change is proposed only after the previous one and the leader's first entry are committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from raftkit_core.engine.handlers.leader import LeaderHandler

@@ -15,8 +15,6 @@ again, because it has the term of a leadership that has ended. The next leader l
 The price is availability: from the pin until another node has the snapshot, the cluster has no leader without this one.
 """
 
-from __future__ import annotations
-
 from raftkit_core.engine.handlers.establish import EstablishHandler
 from raftkit_core.engine.handlers.leader import LeaderHandler
 from raftkit_core.engine.handlers.server_state import ServerStateHandler

@@ -4,8 +4,6 @@ Many events end a leadership or a campaign, and all of them step down through he
 is left without a response. Stepping down needs no IO and changes neither the vote nor the log.
 """
 
-from __future__ import annotations
-
 from raftkit_core.engine.commands import QuitLeader, Respond
 from raftkit_core.engine.parts import EngineParts
 from raftkit_core.errors import ForwardToLeader, TransferFailed

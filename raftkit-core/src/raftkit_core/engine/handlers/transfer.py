@@ -10,8 +10,6 @@ in time, the transfer ends, so writes are never refused for long. The leader the
 3. If the target does not take over, ``engine/engine.py:Engine._needs_new_term`` lets the leader be elected again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from raftkit_core.engine.commands import Respond, SendTransferLeader

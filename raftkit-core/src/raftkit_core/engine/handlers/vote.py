@@ -4,8 +4,6 @@ Every change of the vote passes through here. The vote never decreases, a grant 
 candidate whose log is behind this node's is refused. The handler also computes the leader's quorum lease.
 """
 
-from __future__ import annotations
-
 from raftkit_core.engine.commands import Respond, SaveVote
 from raftkit_core.engine.handlers.server_state import ServerStateHandler
 from raftkit_core.engine.parts import EngineParts

@@ -1,8 +1,6 @@
 """The initial values and defaults of a class. Each process computes them at its import, so equal source may give
 different ones, as with ``datetime.now()``."""
 
-from __future__ import annotations
-
 import copy
 from contextlib import suppress
 from functools import cache

@@ -1,7 +1,5 @@
 """Finds the stored fields for which a record's validators or its ``__post_init__`` now derive other values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

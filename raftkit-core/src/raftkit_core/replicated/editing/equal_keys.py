@@ -1,8 +1,6 @@
 """Refuses a snapshot in which keys or set items have become equal, as after an edit of ``__eq__``. Loading merges them
 silently, and no layout shows that edit."""
 
-from __future__ import annotations
-
 from functools import reduce
 from inspect import isfunction
 from typing import Any

@@ -4,8 +4,6 @@ A record lacks a field if it is a struct with ``omit_defaults``, if the field wa
 that a release up to 0.1.16 has read without it. A ``Layout`` has the defaults, and its lines say where the records are.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Sequence
 from contextlib import suppress

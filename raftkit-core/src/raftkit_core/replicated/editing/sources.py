@@ -8,8 +8,6 @@ Source in a zip archive is read from there. If a bundle has no source of a modul
 archive, or the executable from PyInstaller.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import inspect

@@ -1,7 +1,5 @@
 """Refuses data that an earlier release has stored without a type that the class declares; see ``Schema.untyped``."""
 
-from __future__ import annotations
-
 from raftkit_core.errors import LevelMismatch
 from raftkit_core.replicated.schema import Schema
 

@@ -1,7 +1,5 @@
 """Takes type annotations apart, and replaces the type variables and the unions of models in them."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from annotationlib import type_repr

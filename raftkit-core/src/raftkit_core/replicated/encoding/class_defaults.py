@@ -3,8 +3,6 @@
 msgspec leaves such a default in the class. So ``vars()`` lacks the field, and so does the record's next encoding.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

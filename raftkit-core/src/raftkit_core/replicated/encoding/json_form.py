@@ -1,7 +1,5 @@
 """Reads values in the ``stored_form`` without their classes, and shows them as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Sized
 from math import isfinite
 from typing import Any

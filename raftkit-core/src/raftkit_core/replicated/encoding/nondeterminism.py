@@ -1,7 +1,5 @@
 """Recognises calls whose results depend on the process that makes them: on its clock, on chance or on I/O."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Detects data that is lost when a value is encoded and decoded. A conversion, such as int to float, is not a loss."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ A collection may be split into several parts. Each part is a valid value of the 
 several parts of a dict, its values are the parts of a large collection.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from functools import partial

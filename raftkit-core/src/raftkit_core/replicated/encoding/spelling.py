@@ -11,8 +11,6 @@ that:
 Up to 0.1.23, raftkit stored ``str(value)``. Before Python 3.13, that gave ``::ffff:c000:201`` for ``::ffff:192.0.2.1``.
 """
 
-from __future__ import annotations
-
 import re
 import weakref
 from collections.abc import Iterator

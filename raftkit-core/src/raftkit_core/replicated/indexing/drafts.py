@@ -1,7 +1,5 @@
 """An index as one command sees it, with the changes that it has made so far."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from contextvars import Context
 from itertools import chain, compress, islice, repeat

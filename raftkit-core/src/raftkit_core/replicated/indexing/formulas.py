@@ -7,8 +7,6 @@ Each Python has other instructions. The check relies only on ``co_names``, on th
 on a part of the name of those that load or store a variable.
 """
 
-from __future__ import annotations
-
 import builtins
 import dis
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 If in doubt, it says too many, and None. So it never turns a right look-up into an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dis import Instruction
 from enum import EnumType

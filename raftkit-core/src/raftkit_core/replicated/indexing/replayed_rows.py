@@ -4,8 +4,6 @@ Every node runs such a command, and runs it again at each start. So nothing here
 name of the class, which Python puts into messages.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Looks up records by a declared index, for an operator who has typed its name and values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta

@@ -5,8 +5,6 @@ A recipe describes itself with two plain methods, which run like a query, but wh
 and ``__raftkit_items__(kind, queue)`` yields those items as dicts of readable fields.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress

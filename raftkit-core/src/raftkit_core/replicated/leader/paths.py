@@ -1,7 +1,5 @@
 """Looks up and corrects the value at a path that an operator has typed: an attribute, keys of dicts, and fields."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The effects that a node has applied last, still encoded. The change feed reads them."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The effects by which the leader's working copy is ahead of the committed state."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """Counts and times the runs of a class's methods on one node, and logs where they fail or are stuck."""
 
-from __future__ import annotations
-
 import logging
 import time
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Tells an inner command whose result is dropped from one whose result is compared with None, which has no hook."""
 
-from __future__ import annotations
-
 import dis
 import sys
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """A change-tracking deque for the state, so that an operation at either end costs the same at any length."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

@@ -4,8 +4,6 @@ A dict never shares a mutable key with a method. A set of mutable items is copie
 operators of sets read its storage directly. Another thread gets copies that the call never sees.
 """
 
-from __future__ import annotations
-
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.round_trip import Losses
 from raftkit_core.replicated.encoding.values import Backup, UserValue, comparable, deep_copy

@@ -1,7 +1,5 @@
 """Change-tracking forms of ``defaultdict``, ``Counter`` and ``OrderedDict``. Their copies have the original types."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from operator import eq

@@ -42,8 +42,6 @@ The simpler ways cost too much, or fail:
 - Interrupting a query at any instruction: the exception could leave a lock of the application held.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

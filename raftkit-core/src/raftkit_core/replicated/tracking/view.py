@@ -1,8 +1,6 @@
 """The state as it was at one moment. A snapshot or a digest reads it piece by piece while the node keeps applying
 commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby, islice
 from typing import Any

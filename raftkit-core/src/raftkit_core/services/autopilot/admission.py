@@ -4,8 +4,6 @@ A refusal changes nothing in the cluster. The leader calls a node back only afte
 stranger cannot make it call an address.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The leader's observations of the members' health. They are only in memory."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ The first rule that applies wins:
 A voter that lost its disk rejoins by the rules 7, 6 and 1. No rule remembers a step, so any leader can resume.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Reads and writes autopilot's replicated state: the policy and the barred ids."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from raftkit_core.requests.store_identity import Identity

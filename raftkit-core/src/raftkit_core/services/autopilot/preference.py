@@ -1,7 +1,5 @@
 """Transfers the leadership to the healthy voter with the highest priority. Elections know nothing of priorities."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Describes the planner's view for operators, and for the nodes that announce themselves."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from raftkit_core.services.autopilot.planner import Situation, Step, Wait

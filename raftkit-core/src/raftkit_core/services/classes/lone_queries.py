@@ -4,8 +4,6 @@ For one caller, that saves the nodes a fifth of their time for a look-up. Whatev
 ``ShortQueries``, before it has been counted.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Queries of a class that a server has received together. They share one confirmation, and run in the event loop."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from typing import Any

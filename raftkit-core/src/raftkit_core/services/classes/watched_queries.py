@@ -5,8 +5,6 @@ Each method has a *round* of checks with its own task and pace, so that it delay
 all queries, because one may also read a global variable or the wall clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable

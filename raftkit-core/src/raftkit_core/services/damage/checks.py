@@ -1,7 +1,5 @@
 """Reads a running node's snapshot and log, to find damage. Each function awaits ``pause()`` between two steps."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from raftkit_core.errors import StorageError

@@ -5,8 +5,6 @@ with a damaged state machine goes on voting, and one without a log keeps running
 copy of the state. If a server gets the log's data back first, the node serves again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

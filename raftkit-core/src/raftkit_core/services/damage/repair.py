@@ -5,8 +5,6 @@ node purges the unreadable entries behind a snapshot. A repair counts only once 
 a flaw, because it might not start again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -5,8 +5,6 @@ differently. A digest, a hash of the whole state, also reveals data that changed
 is computed less often.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping

@@ -1,8 +1,6 @@
 """Delays the error of a refused command until a majority of the nodes report the same results as this node. This is for
 errors that a fault of this node alone may have caused, such as an ``OSError``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

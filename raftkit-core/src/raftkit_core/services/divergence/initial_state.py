@@ -4,8 +4,6 @@ Data that a node has by then is in no log entry, so the other nodes never get it
 digests show that this is the cause, and that the node with the data must not be wiped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 
 from raftkit_core.requests.store_identity import Identity

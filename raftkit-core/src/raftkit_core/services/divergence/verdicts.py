@@ -1,8 +1,6 @@
 """Pure functions that decide which nodes have diverged, given the hashes of their results or states at one log
 index."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 

@@ -4,8 +4,6 @@ The incidents are a lost peer, a lasting lack of a leader, lost data, a changed 
 refuses all callers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

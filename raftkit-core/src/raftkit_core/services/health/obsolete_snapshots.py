@@ -4,8 +4,6 @@ Only entries that the machine has synced are purged beyond a snapshot, so no sta
 because the entries after it are gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec import UNSET

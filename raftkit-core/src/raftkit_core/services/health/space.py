@@ -8,8 +8,6 @@ The size of the log includes what the storage adds: in the segment log about 60 
 leader's id for each write, and in SQLite up to 48 bytes and the id for each entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ The dates are cluster times, which never run ahead of real time. A change of lea
 so an idle leader writes one every ``DATING_SECONDS`` while there are long leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import Counter

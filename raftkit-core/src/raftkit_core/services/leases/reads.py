@@ -1,7 +1,5 @@
 """The read behind the keep-alive of a lease. ``keep_alives`` says why it may pass unapplied entries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

@@ -7,8 +7,6 @@ Longer leases keep their remaining time (:mod:`.dating`); below level 6 of ``sys
 A lease ends only by a log entry, which the leader proposes while a quorum has recently confirmed it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

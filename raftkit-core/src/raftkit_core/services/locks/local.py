@@ -1,8 +1,6 @@
 """Gives the program that runs this node access to locks, and to the elections and service registrations that are built
 on locks."""
 
-from __future__ import annotations
-
 from raftkit_core.locks.client import LockCalls
 from raftkit_core.requests.forwarding import Forwarder
 from raftkit_core.requests.writes import HeldSessions

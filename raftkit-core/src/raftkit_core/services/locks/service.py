@@ -1,7 +1,5 @@
 """Serves lock requests on this node: the leader acquires and releases locks, and any node reports who holds one."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Bootstraps a new cluster from the list of its first members."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping

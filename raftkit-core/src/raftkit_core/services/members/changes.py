@@ -10,8 +10,6 @@ contacting new members and waiting for them to catch up.
 4. ``engine/handlers/membership.py:MembershipHandler.tick`` completes the change if its caller has died.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping

@@ -1,8 +1,6 @@
 """Adds this node's client address to the membership if it is missing there, as in a cluster that was initialized with
 peer addresses only."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

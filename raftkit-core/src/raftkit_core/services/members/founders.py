@@ -1,7 +1,5 @@
 """Watches the nodes of ``initial_cluster`` while they are not members."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence

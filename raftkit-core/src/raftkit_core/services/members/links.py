@@ -1,7 +1,5 @@
 """Opens and measures the connections between members. Followers do not talk to each other until one must lead."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Records the priorities of members, which are tags in the membership."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A node that yields keeps running until it is restarted. If it exited, its superv
 would take over as soon as the other cluster restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Estimates the room that ``sqlite-kv`` needs for the rows of a backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftkit_core.kv.table import TableRow

@@ -1,7 +1,5 @@
 """Names, prepares and deletes the segment files of one folder. Everything here blocks and raises OSError."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

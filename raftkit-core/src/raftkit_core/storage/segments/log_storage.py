@@ -5,8 +5,6 @@ each call to the log's thread, where ``SegmentStore`` runs the calls in their or
 is cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

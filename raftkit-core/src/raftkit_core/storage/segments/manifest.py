@@ -1,8 +1,6 @@
 """The file ``manifest`` says whose log a folder holds, and which segments must exist. It is replaced as a whole: when a
 segment begins, when the identity is saved, and at a close."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from typing import Annotated

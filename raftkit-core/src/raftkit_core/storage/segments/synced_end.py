@@ -7,8 +7,6 @@ Its checksum covers the store's salt, the segment's number and the manifest's ow
 is damaged, or if a release without notes has moved on from it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Finds calls that block the event loop. It looks at what is called, not at a clock, so load cannot mislead it."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

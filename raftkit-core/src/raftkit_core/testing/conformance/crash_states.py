@@ -1,7 +1,5 @@
 """Collects every state in which a crash during a write may leave the files of a store."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from raftkit_core.testing.power import Files, UnsyncedFiles, put_back

@@ -4,8 +4,6 @@
 that need no sync, such as locks and text logs. So each write carries a marker, and only files that contain it count.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

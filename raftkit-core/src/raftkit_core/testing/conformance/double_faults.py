@@ -1,7 +1,5 @@
 """Kills a store at each of its syncs, opens it again, and then cuts the power."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Interrupts a store at each of its file operations in turn: with a failure, or with the work of somebody else."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

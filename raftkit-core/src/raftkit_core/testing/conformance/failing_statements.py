@@ -1,7 +1,5 @@
 """Makes one statement of ``sqlite3`` fail as on a bad disk, so that a case can try each of them in turn."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager

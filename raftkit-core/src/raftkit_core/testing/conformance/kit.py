@@ -4,8 +4,6 @@ This module gives each test case a folder, looks up the numbered clauses of the 
 subclass overrides.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

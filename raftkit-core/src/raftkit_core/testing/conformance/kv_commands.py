@@ -1,7 +1,5 @@
 """Random commands and queries of ``kv/1``, on so few keys and leases that they often meet."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Cases for clause M6: levels 3 and 4 of ``kv/1``. They are skipped for other machines, and for lower levels."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Log storage cases for a single batch: it is atomic or ordered, leaves no holes, and purges correctly."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkit_core.errors import StorageError

@@ -1,7 +1,5 @@
 """Helpers for the log storage cases, and the hooks that an adapter's author overrides."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar

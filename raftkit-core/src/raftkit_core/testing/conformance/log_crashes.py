@@ -1,7 +1,5 @@
 """Log storage cases with a crash in the middle of a write, a faulty disk, or a second process."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import errno

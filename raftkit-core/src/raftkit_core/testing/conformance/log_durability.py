@@ -1,7 +1,5 @@
 """Log storage cases with faults: power losses, failed writes, cancelled callers and refused openers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Log storage cases for the optional methods that list, check and rewrite the files of an open store."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterator

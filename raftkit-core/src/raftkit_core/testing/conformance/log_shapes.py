@@ -1,8 +1,6 @@
 """Log storage cases that check the contents after sequences of batches, including a comparison with a model with random
 batches."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

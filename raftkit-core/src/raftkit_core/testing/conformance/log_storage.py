@@ -12,8 +12,6 @@ openraft 0.9.22. Further cases are in ``log_batches`` (single batches), ``log_du
 (faults), ``log_repairs`` (optional methods) and ``log_shapes`` (sequences of batches).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

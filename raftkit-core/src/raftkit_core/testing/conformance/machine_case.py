@@ -1,7 +1,5 @@
 """Helpers for the state machine cases, and the hooks that an adapter's author overrides."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence

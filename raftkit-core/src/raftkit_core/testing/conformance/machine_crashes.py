@@ -1,7 +1,5 @@
 """State machine cases with a crash in the middle of a write, or a second process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Cases for durable state machines: the state after a restart or a failed write, the lock, the owner, and closing."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A state machine case that checks every promise again after each thing that may happen to a machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import nullcontext, suppress

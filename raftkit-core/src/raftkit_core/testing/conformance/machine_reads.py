@@ -1,7 +1,5 @@
 """State machine cases for what reads the state: digests (M7), queries (M8) and large snapshots (M3, M4)."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Sequence

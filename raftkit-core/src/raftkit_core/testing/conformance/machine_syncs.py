@@ -1,7 +1,5 @@
 """Cases on when a durable state machine syncs: in every batch (M5), or when the node asks (M13)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

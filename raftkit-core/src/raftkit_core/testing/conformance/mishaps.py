@@ -1,8 +1,6 @@
 """What operators and host programs do to a store, whether it is a log or a state machine. Each function returns what
 has gone wrong, or None."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -11,8 +11,6 @@ cases are in ``network_snapshots``, ``network_serving`` (listening, announcement
 ``network_connections`` (resets, stalls and strangers).
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -4,8 +4,6 @@ They reach only the loopback port of the case's own transport, directly or throu
 but have the marker ``process`` because they are too slow for every run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

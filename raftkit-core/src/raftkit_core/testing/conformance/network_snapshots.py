@@ -1,7 +1,5 @@
 """Network cases for clause T6: the transfer of snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, suppress

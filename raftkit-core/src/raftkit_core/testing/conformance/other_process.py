@@ -3,8 +3,6 @@
 One Python process is started, which imports the plugin and then forks for each job. So a kill costs milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A TCP relay on loopback between the two transports of a case. It breaks, stalls and splits their connections."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

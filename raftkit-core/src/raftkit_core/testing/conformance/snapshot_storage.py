@@ -6,8 +6,6 @@
         url = "mystore:snapshots"  # of an installed plugin, or: def opener(self): return lambda: MySnapshots(…)
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable

@@ -17,8 +17,6 @@ Further cases are in ``machine_durability``, ``machine_crashes`` and ``machine_s
 (levels 3 and 4 of ``kv/1``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress

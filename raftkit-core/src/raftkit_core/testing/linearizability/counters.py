@@ -1,8 +1,6 @@
 """Checks a key with increments. The other checks know the value of each write in advance, but that of an increment
 depends on the order. So this search follows the value itself. It ignores revisions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice

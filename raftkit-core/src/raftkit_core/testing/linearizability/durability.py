@@ -4,8 +4,6 @@ Every acknowledged write must be in the log, and no definitely failed write may 
 the client retried it within a client session; it must then take effect only once.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

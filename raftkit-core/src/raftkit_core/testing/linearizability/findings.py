@@ -1,7 +1,5 @@
 """The results of the checkers: single findings, and a report with the overall verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -4,8 +4,6 @@ Two values must not be mixed up: ``None`` means *the key was absent*, ``UNSET`` 
 one for the other accepts histories that are wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Literal

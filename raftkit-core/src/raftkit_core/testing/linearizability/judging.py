@@ -1,7 +1,5 @@
 """Runs all checks on a history, the cheapest first, and gives one verdict."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ it does not, nothing is proved, and the search decides.
 Only the order is taken from the log. The effect of each command is computed again, starting from an absent key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import UNSET

@@ -9,8 +9,6 @@ write of unknown outcome is placed only directly before an operation that needs 
 well be left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from msgspec import UNSET, UnsetType

@@ -4,8 +4,6 @@ Reads without a response and definitely failed operations are dropped. Where pos
 the test decides whether a write of unknown outcome took effect.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

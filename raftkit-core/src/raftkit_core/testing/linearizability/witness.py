@@ -5,8 +5,6 @@ almost every violation, and names the two operations that contradict each other.
 indexes is caught by the contradictions, or by the zone check and the search, which do not rely on indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 

@@ -4,8 +4,6 @@ The history is easy to check: values are unique, few clients use a key at a time
 before its history gets too long to search.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

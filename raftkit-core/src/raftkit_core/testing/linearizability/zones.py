@@ -8,8 +8,6 @@ write and no two clusters must each come before the other. A cluster with ``firs
 backward zone may lie inside a forward one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import pairwise

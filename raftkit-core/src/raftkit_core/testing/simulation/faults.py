@@ -1,7 +1,5 @@
 """Injects planned faults into a simulated cluster, and undoes each when its time is over."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """The error for a broken rule of :mod:`.rules`, and the one exception to the rule that a commit is never lost."""
 
-from __future__ import annotations
-
 from raftkit_core.testing.simulation.rules import RULES, explained
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId, Vote

@@ -1,7 +1,5 @@
 """The latency of a simulated disk or network."""
 
-from __future__ import annotations
-
 type Latency = float | tuple[float, float]
 """Seconds: a number, or a minimum and a maximum."""
 

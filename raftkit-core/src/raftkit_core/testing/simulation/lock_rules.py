@@ -3,8 +3,6 @@
 It shares no logic with the real lock table, only the command types.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import inf
 

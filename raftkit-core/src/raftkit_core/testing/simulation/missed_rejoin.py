@@ -1,7 +1,5 @@
 """The fault *miss_rejoin*: a voter is down while other voters lose their data and rejoin. Later they need its vote."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

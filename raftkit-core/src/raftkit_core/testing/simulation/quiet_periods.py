@@ -7,8 +7,6 @@ The periods come on top of the scenario's length. Faults may strike within them,
 reach only a leader that has just been cut off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from random import Random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The numbered rules that every simulated run must keep."""
 
-from __future__ import annotations
-
 import msgspec
 
 

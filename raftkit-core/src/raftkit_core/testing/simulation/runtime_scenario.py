@@ -1,7 +1,5 @@
 """Generates scenarios (timed faults and client operations) for a simulated cluster of whole nodes from a seed."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import Any, Literal

@@ -3,8 +3,6 @@
 They combine faults that would rarely coincide by chance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -2,8 +2,6 @@
 linearizability of the recorded client operations.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from zlib import crc32
 

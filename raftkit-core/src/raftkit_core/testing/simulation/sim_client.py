@@ -1,7 +1,5 @@
 """Clients of a simulated cluster and their sessions. All requests and responses are recorded in a history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

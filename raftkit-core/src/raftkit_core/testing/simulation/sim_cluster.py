@@ -1,7 +1,5 @@
 """The nodes of a simulated cluster and their faults: partitions, crashes, pauses, damaged and copied disks."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Iterable

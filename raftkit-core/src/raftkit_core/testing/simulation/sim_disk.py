@@ -5,8 +5,6 @@ A log write is a list of parts: the vote, a truncation, a purge, each entry, and
 the disk is ``atomic``, all or nothing is. An observer checks every durable change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

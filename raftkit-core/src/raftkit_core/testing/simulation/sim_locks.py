@@ -1,7 +1,5 @@
 """Simulated clients that increment counters outside the cluster while they hold a lock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol

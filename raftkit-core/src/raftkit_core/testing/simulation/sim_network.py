@@ -7,8 +7,6 @@ A damaged frame always ends its connection, even if it can still be decoded. On 
 TLS detect such frames.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

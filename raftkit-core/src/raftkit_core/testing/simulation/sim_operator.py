@@ -2,8 +2,6 @@
 lost their data.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

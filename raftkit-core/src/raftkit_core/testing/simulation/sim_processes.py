@@ -3,8 +3,6 @@
 A process has its node's id as its name. If it runs on a copy of the node's disk, its name is ``copy_of(node_id)``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

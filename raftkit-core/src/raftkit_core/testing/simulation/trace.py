@@ -2,8 +2,6 @@
 and counts of the kinds of events that occurred.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter, deque
 from collections.abc import Callable

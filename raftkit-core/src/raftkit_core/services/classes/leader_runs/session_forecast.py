@@ -4,8 +4,6 @@ An effect that its session refuses invalidates all effects behind it. So the for
 costs that one write a retry.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from contextlib import suppress
 
