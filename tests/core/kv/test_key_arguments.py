@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkit_core import Node, open_raft
-from raftkit_core.errors import BadCommand, BadRequest, LeaseNotFound
+from raftkit_core.errors import BadCommand, BadRequest, LeaseNotFound, RaftError
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, Lease, PutRecord, Range
 from raftkit_core.types.kv import Put
@@ -85,3 +85,16 @@ def test_the_range_of_a_prefix_has_exactly_what_starts_with_it() -> None:
     for prefix, word in product(words, words):
         keys = KeyRange.of_prefix(prefix)
         assert (keys.start <= word and (keys.end is None or word < keys.end)) == word.startswith(prefix)
+
+
+@pytest.mark.parametrize("call", ["kv_delete", "kv_delete_range", "kv_range"])
+def test_a_result_without_a_key_is_false(raftkit_node, call):
+    assert raftkit_node.kv_put("a", b"")
+    assert raftkit_node.kv_put("a", b"")
+    assert getattr(raftkit_node, call)("a")
+    assert not getattr(raftkit_node, call)("b")
+
+
+def test_a_key_that_is_not_text_is_not_just_missing(raftkit_node):
+    with pytest.raises(RaftError, match="key must be str, not int"):
+        raftkit_node.kv_get(7)

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from mistakes import mistakes
 
-from raftkit_core import Config, Node, SnapshotPolicy, open_raft
+from raftkit_core import Config, Node, Replicated, SnapshotPolicy, command, open_raft
 from raftkit_core.errors import ConfigError
 
 pytestmark = pytest.mark.slow
@@ -57,3 +57,22 @@ async def test_a_snapshot_policy_is_refused_or_works(tmp_path, policy):
         except ConfigError:
             continue
         await use(await open_raft(**RIGHT, config=config, data_dir=tmp_path / str(number)))
+
+
+class Tally(Replicated, name="tally/1", run_on="leader"):
+    value: int
+
+    @command
+    def add(self) -> int:
+        self.value += 1
+        return self.value
+
+
+@pytest.mark.parametrize(
+    ("mistake", "hint"),
+    [({"node_id": 1}, '"n1"'), ({"config": {"cluster": "a"}}, "Config("), ({"state_machine": [Tally, "kv"]}, "parts")],
+)
+async def test_an_argument_of_another_type(mistake, hint):
+    with pytest.raises(ConfigError) as refused:
+        await open_raft(**{"node_id": "n1", "network": "memory:", "storage": "memory:"} | mistake)
+    assert hint in refused.value.hint

@@ -3,10 +3,12 @@
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
+from raftkit_core import Replicated, command, open_raft
 from raftkit_core.config import Config, ReadPolicy, SnapshotPolicy
 from raftkit_core.errors import (
     BadCommand,
@@ -257,11 +259,35 @@ async def test_invalid_commands_never_enter_the_log() -> None:
         before = leader.metrics().value.last_log_index
         bad: list[Any] = [None, object(), b"", b"\x00", {}, "text", 7, lambda: None, Put("k", "text"), Put(None, b"v")]  # type: ignore[arg-type]
         bad += [Put("k", b"v" * 2000), Put("k" * 5000, b""), Put("\ud800", b"v"), [[]] * 5]
-        for command in bad:
+        for each in bad:
             for write in (leader.client_write, leader.write):
                 with pytest.raises(BadCommand):
-                    await write(command)
+                    await write(each)
             with pytest.raises(BadCommand):
-                await leader.client_write_many([Put("fine", b"1"), command])
+                await leader.client_write_many([Put("fine", b"1"), each])
         assert leader.metrics().value.last_log_index == before
         assert (await leader.client_write(Put("empty", b""))).log_id.index == 2, "no bytes at all are a value"
+
+
+class Tally(Replicated, name="tally/1", run_on="leader"):
+    value: int
+
+    @command
+    def add(self) -> int:
+        self.value += 1
+        return self.value
+
+
+def test_what_a_node_or_a_lock_lacks():
+    opening = open_raft("n1", network="memory:", storage="memory:")
+    with pytest.raises(ConfigError, match="with open_raft"):
+        Tally(opening)
+    with opening as raft:
+        raft.initialize(["n1"])
+        with raft.lock("a") as held, pytest.raises(AttributeError, match=r"held\.write"):
+            held.kv_put("a", b"")
+        with pytest.raises(AttributeError, match=r"status\(\)\.role"):
+            _ = raft.is_leader
+        assert raft.status().role == "leader"
+        with pytest.raises(RaftError, match="total_seconds"):
+            raft.open_session(timedelta(1))

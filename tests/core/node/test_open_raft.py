@@ -1,6 +1,8 @@
 """``open_raft``: names and URLs become a running node, and nothing stays open when that fails."""
 
 import asyncio
+import inspect
+import re
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -521,3 +523,8 @@ async def test_a_mistyped_cluster_name_has_a_hint_until_the_store_joins(tmp_path
     with pytest.raises(IdentityError) as refused:
         await open_raft("n1", **options)
     assert ("corrects a mistyped cluster" in refused.value.hint) != has_joined
+
+
+def test_the_docstring_of_open_raft_lists_every_parameter():
+    listed = re.findall(r"^    (\w+): ", inspect.getdoc(open_raft), flags=re.MULTILINE)
+    assert listed == list(inspect.signature(open_raft).parameters)

@@ -80,3 +80,21 @@ async def test_an_emptied_node_rejoins_with_an_invalid_list(caplog):
             await first.admin.add_learner("n3", RIGHT["n3"])
             await asyncio.sleep(20)
             assert (await third.kv_get("a")).value == b"1"
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("late", ["ant", "wasp"])
+async def test_a_first_start_names_the_node_that_it_waits_for(late, caplog):
+    members = {name: Node(f"memory:first/{name}") for name in ("ant", "bee", "wasp")}
+
+    def node(name):
+        return open_raft(name, network="memory:first", storage="memory:", initial_cluster=members)
+
+    async with node("bee") as raft, node("ant" if late == "wasp" else "wasp"):
+        for call in raft.wait(20).any_leader(), raft.kv_put("a", b""), raft.kv_get("a"):
+            with pytest.raises(RaftError, match=f"an answer from {late} at memory:first/{late}(?! and)"):
+                await call
+        async with node(late):
+            await raft.wait(20).any_leader()
+            await asyncio.sleep(20)
+    assert caplog.text.count("has no cluster yet") == 2

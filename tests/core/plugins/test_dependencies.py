@@ -1,13 +1,18 @@
 """A dependency that is installed but too old is named when a store or server is opened."""
 
+import importlib.metadata
+import json
+import shlex
 import sys
 from importlib import metadata
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftkit_core import load_plugins
 from raftkit_core.errors import BrokenPlugin
+from raftkit_core.plugins.install_hints import install_hint, merged_install_hints
 from raftkit_core.plugins.plugin import check_dependencies
 
 
@@ -56,3 +61,12 @@ def test_versions_are_compared_as_numbers(installed: str, enough: bool, pretend:
     else:
         with pytest.raises(ImportError, match=r"it needs aiosqlite 0\.22\.1 or later"):
             check_dependencies("raftkit-sqlite")
+
+
+def test_after_an_installation_from_git_the_hint_names_that_commit(monkeypatch):
+    origin = json.dumps({"url": "file:///raftkit", "vcs_info": {"commit_id": "abc"}})
+    monkeypatch.setattr(importlib.metadata, "distribution", lambda _: SimpleNamespace(read_text=lambda _: origin))
+    merged = merged_install_hints([install_hint("raftkit-http"), install_hint("raftkit-redis")])
+    assert shlex.split(merged.partition("pip install")[2]) == [
+        f"git+file:///raftkit@abc#subdirectory=raftkit-{x}" for x in ("core", "http", "redis")
+    ]

@@ -7,7 +7,7 @@ from typing import Any
 import pluggy
 import pytest
 
-from raftkit_core import Config, hookimpl
+from raftkit_core import Config, Replicated, command, hookimpl, open_raft
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import BadAdapterUrl, UnknownScheme
 from raftkit_core.instrument import Instrument
@@ -220,3 +220,24 @@ def test_a_list_of_plugins_says_what_each_provides() -> None:
         ["http", "some"],
     )
     assert "raftkit_instruments" in everything.hooks
+
+
+class Tally(Replicated, name="tally/1", run_on="leader"):
+    value: int
+
+    @command
+    def add(self) -> int:
+        self.value += 1
+        return self.value
+
+
+@pytest.mark.parametrize("factory", [Tally, lambda url, context: Tally, lambda context: Tally])
+async def test_a_plugin_registers_a_class(factory):
+    class Plugin:
+        @hookimpl
+        def raftkit_register_state_machine(self, registry):
+            registry.add("tally", factory)
+
+    async with open_raft("n1", network="memory:", storage="memory:", state_machine="tally", plugins=[Plugin()]) as raft:
+        await raft.initialize(["n1"])
+        assert await Tally(raft).add() == 1

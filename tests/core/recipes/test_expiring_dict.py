@@ -9,8 +9,8 @@ import pytest
 from seeding import seeds
 
 from core.recipes.driven import Driven
-from core.recipes.test_permanent_keys_and_pages import App as WithCounters
-from core.recipes.test_permanent_keys_and_pages import pages_of
+from core.recipes.test_expiring_dict_pages import App as WithCounters
+from core.recipes.test_expiring_dict_pages import pages_of
 from raftkit_core import Replicated
 from raftkit_core.errors import CommandRejected
 from raftkit_core.recipes import DictFull, ExpiringDict

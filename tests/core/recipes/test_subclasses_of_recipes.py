@@ -6,7 +6,7 @@ from decimal import Decimal
 import pytest
 
 from raftkit_core import Replicated, command, index, query
-from raftkit_core.recipes import NamedQueues, WorkQueue
+from raftkit_core.recipes import ExpiringDict, NamedQueues, WorkQueue
 from raftkit_core.testing import Simulation, rehearse
 from raftkit_core.types.data import PageRequest
 
@@ -69,3 +69,13 @@ def test_an_index_sees_each_change_in_place(formula):
             return len(self.by_text.of(formula(price)))
 
     assert rehearse(App).change().result() == 1
+
+
+@pytest.mark.parametrize("run_on", ["leader", "all"])
+def test_a_subclass_may_keep_sorted_keys_of_its_own(run_on):
+    class Own(ExpiringDict[str, int], run_on=run_on):
+        _sorted_keys: list[str]
+
+    cache = rehearse(Own)
+    cache.set("a", 1, 60).result()
+    assert cache.items(prefix="a").result() == [("a", 1)]

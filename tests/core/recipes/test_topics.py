@@ -5,6 +5,7 @@ import logging
 from collections import defaultdict
 from math import inf
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from seeding import seeds
@@ -12,7 +13,7 @@ from seeding import seeds
 from core.services.test_space import disks  # noqa: F401
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import ConfigError, NoSpace, Stopped
-from raftkit_core.recipes import Counters, FellBehind, Topics, topics
+from raftkit_core.recipes import Counters, FellBehind, Subscription, Topics, topics
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
 
@@ -286,3 +287,28 @@ async def test_a_full_cluster_refuses_new_data_and_lets_readers_and_removals_fin
         assert await app.hits.items(after=None) == [("kept", 1)]
         assert (await app.events.clear(), await app.hits.clear()) == (1, 1)
         await subscription.aclose()
+
+
+async def test_a_late_cursor_of_the_empty_topic_repeats_no_message():
+    class App(Replicated):
+        events: Topics[str]
+
+    events = rehearse(App).events
+    empty = events.cursor("a").result()
+    events.publish("a", "first").result()
+
+    late = [empty, empty]  # as after a new mark, from a node that has yet to apply the message
+
+    async def lagging_watch():
+        while late:
+            yield late.pop()
+        yield events.publish("a", "second").result()
+
+    async def since(*arguments):
+        return events.since(*arguments).result()
+
+    topics = SimpleNamespace(cursor=lambda _: SimpleNamespace(watch=lagging_watch), since=since)
+    topics._raftkit = SimpleNamespace(is_blocking=False)
+    subscription = Subscription(topics, "a", 0)
+    assert [(await anext(subscription)).item for _ in range(2)] == ["first", "second"]
+    await subscription.aclose()

@@ -232,3 +232,19 @@ def test_an_index_is_on_an_attribute_and_is_none_itself():
 def test_the_reference_lists_what_a_lambda_may_use():
     rows = re.findall(r"- (?:Functions|Members of [\w ]+): [^.]*", index.__doc__)
     assert re.findall(r"`(\w+)`", "".join(rows)) == [*(each.__name__ for each in FUNCTIONS), *MEMBERS]
+
+
+@dataclass
+class Book:
+    tags: set[str]
+
+
+def test_an_index_must_not_depend_on_the_order_of_a_set():
+    def library(formula):
+        class Library(Replicated):
+            books: dict[int, Book] = {}  # noqa: RUF012
+            by_tags = index(books, formula)
+
+    with pytest.raises(ConfigError, match="order of a set"):
+        library(lambda book: ",".join(book.tags))
+    library(lambda book: ",".join(sorted(book.tags)))

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import UNSET
 
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import ConfigError
@@ -236,3 +237,47 @@ def test_an_unreplicable_class_is_refused_with_a_hint(define: Callable[[], Any],
         define()
     assert refused.value.hint
     assert message in f"{refused.value}; {refused.value.hint}"
+
+
+class Tally(Replicated, name="tally/1", run_on="leader"):
+    value: int
+
+    @command
+    def add(self) -> int:
+        self.value += 1
+        return self.value
+
+
+def test_only_bases_that_declare_an_attribute_independently_are_refused():
+    class Other(Replicated, run_on="leader"):
+        value: int
+
+    class Left(Tally):
+        value: int = 1
+
+    class Right(Tally):
+        pass
+
+    class Diamond(Left, Right):
+        pass
+
+    class OnPurpose(Tally, Other):
+        value: int
+
+    with pytest.raises(ConfigError, match="Tally and Other both declare value"):
+
+        class Both(Tally, Other):
+            pass
+
+
+def test_unset_is_no_default_of_what_is_stored():
+    with pytest.raises(ConfigError, match="count cannot be UNSET"):
+
+        class InState(Replicated):
+            count: int = UNSET
+
+    with pytest.raises(ConfigError, match="by cannot be UNSET"):
+
+        class InCommand(Replicated):
+            @command
+            def add(self, by: int = UNSET) -> None: ...

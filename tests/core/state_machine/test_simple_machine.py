@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkit_core.errors import BadCommand, CommandRejected, StorageCorrupt
+from raftkit_core.errors import BadCommand, CommandRejected, ConfigError, StorageCorrupt
 from raftkit_core.state_machine.interface import AppliedEntry, MsgspecCodec, RaftStateMachine
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.system.machine import SYSTEM_MACHINE, TIME_RECORD, SystemMachine
@@ -269,3 +269,15 @@ def test_an_unknown_system_command_is_refused_as_a_result() -> None:
     result = SystemMachine().apply(LogId(LeaderId(1, "n1"), 4), 0, b"?")
     assert isinstance(result, CommandRejected)
     assert SYSTEM_MACHINE in result.message
+
+
+def test_a_simple_machine_must_name_the_type_of_its_state():
+    class Unnamed(SimpleStateMachine):
+        apply = get_state = set_state = lambda self, *_: None
+
+    class Named(Unnamed):
+        state_type = Any
+
+    with pytest.raises(ConfigError, match="Unnamed names no state_type"):
+        Unnamed()
+    assert Named().name == "Unnamed/1"

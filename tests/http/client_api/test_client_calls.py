@@ -1,6 +1,8 @@
 """Every call of the client against a served node."""
 
 import asyncio
+import json
+from math import inf
 from typing import Any
 
 import msgspec
@@ -26,6 +28,7 @@ from raftkit_core.types.kv import Get, KeyValue, Put, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_http.client.base import HttpClusterClient, make_client
 from raftkit_http.client.exchange import authenticated
+from raftkit_http.protocol.results import json_data
 
 
 @pytest.mark.real_io
@@ -214,3 +217,7 @@ async def test_a_client_can_be_used_only_while_it_is_open(api_node: Any) -> None
                 await client.__aenter__()
         with pytest.raises(ConfigError, match="not open"):
             await client.status()
+
+
+def test_json_tells_infinity_from_a_missing_value():
+    assert json.dumps(json_data({"ttl": [inf, -inf, None, 1.5]})) == '{"ttl": [1e+308, -1e+308, null, 1.5]}'

@@ -1,136 +1,17 @@
-"""Mistakes in a class that would give wrong results: a None that is never read, an initial value that each process
-computes, and an ``__eq__`` that makes stored keys equal."""
+"""An edit of ``__eq__`` that makes stored keys equal merges none of them."""
 
 import asyncio
-import sys
 from dataclasses import dataclass
-from importlib.util import module_from_spec, spec_from_file_location
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pydantic
 import pytest
 from live_folders import copy_folder
 
 from core.replicated.deploying import snapshot, starts
-from raftkit_core import Part, Replicated, command, open_raft, query
+from raftkit_core import Replicated, command, open_raft, query
 from raftkit_core.errors import LevelMismatch, RaftError
-from raftkit_core.replicated.machine import machine_type
 from raftkit_core.testing.cluster import memory_cluster
-
-# --- a None that nobody reads -----------------------------------------------------------------------------------------
-
-
-class Users(Part):
-    ids: dict[str, int] = {"ann": 1}  # noqa: RUF012
-
-    @query
-    def find(self, user: str) -> int | None:
-        return self.ids.get(user)
-
-    @query
-    def anything(self, user: str) -> Any:
-        return self.ids.get(user)
-
-    @query
-    def require(self, user: str) -> None:
-        self.ids[user]
-
-    @command
-    def remove(self, user: str) -> int | None:
-        return self.ids.pop(user, None)
-
-
-class Site(Replicated):
-    users: Users
-    visitors: list[str]
-
-    @command
-    def enter(self, user: str, look_up: str = "find") -> bool:
-        if getattr(self.users, look_up)(user) is None:
-            return False
-        self.users.find("nobody").result()
-        self.visitors.append(user)
-        return True
-
-    @query
-    def is_known(self, user: str) -> bool:
-        return self.users.find(user) is not None
-
-    @command
-    def use_rightly(self) -> list[str]:
-        found = [self.users.find(user) for user in ("eve", "joe", "sue")]
-        self.users.require("ann")
-        self.users.remove("eve")
-        return self.visitors if not found[0] and found[1] == None and found[2].result() is None else ["?"]  # noqa: E711
-
-
-@pytest.mark.virtual_time
-async def test_a_method_fails_if_it_never_reads_the_none_of_a_query():
-    async with memory_cluster(1, machine=Site) as cluster:
-        site = Site(await cluster.leader())
-        for call in site.enter("eve"), site.enter("eve", "anything"), site.is_known("eve"):
-            with pytest.raises(TypeError, match=r"users\.\w+\(\) has returned None.*add \.result\(\)"):
-                await call
-        assert await site.enter("ann")
-        assert await site.use_rightly() == ["ann"]
-
-
-@pytest.mark.virtual_time
-async def test_a_command_that_every_node_runs_keeps_its_outcome():
-    class Everywhere(Site, run_on="all"):
-        pass
-
-    async with memory_cluster(1, machine=Everywhere) as cluster:
-        assert await Everywhere(await cluster.leader()).enter("eve")
-
-
-# --- initial values that the import computes --------------------------------------------------------------------------
-
-
-LOGINS = """
-import secrets
-from raftkit_core import Replicated, command, query
-
-class Logins(Replicated, name="logins/1"):
-    salt: bytes = {salt}
-    attempts: int = {attempts}
-    salted: list[bytes]
-
-    @command
-    def register(self) -> None:
-        self.salted.append(self.salt)
-
-    @query
-    def values(self) -> tuple[bytes, int, list[bytes]]:
-        return self.salt, self.attempts, self.salted
-"""
-
-
-@pytest.fixture
-def logins(tmp_path, monkeypatch):
-    """Deploy a release, and return a factory whose every machine comes from an import of its own."""
-
-    def deploy(salt="secrets.token_bytes()", attempts=1):
-        (path := tmp_path / "logins.py").write_text(source := LOGINS.format(salt=salt, attempts=attempts))
-
-        def imported():
-            monkeypatch.setitem(
-                sys.modules, "logins", module := module_from_spec(spec_from_file_location("logins", path))
-            )
-            exec(source, vars(module))
-            return machine_type(module.Logins)()
-
-        return imported
-
-    return deploy
-
-
-def caller(raft):
-    return raft.machine.schema.owner(raft)
-
-
-async def values_at(cluster):
-    return [await caller(raft).values() for raft in cluster.rafts.values()]
 
 
 async def roll(cluster, machine):
@@ -138,36 +19,6 @@ async def roll(cluster, machine):
         await cluster.stop(node_id)
         await cluster.start(node_id, machine=machine)
         await asyncio.sleep(5)
-
-
-@pytest.mark.virtual_time
-@pytest.mark.slow
-@pytest.mark.parametrize("is_written_at_once", [False, True])
-async def test_founders_that_compute_different_values_get_the_leaders(is_written_at_once, logins):
-    async with memory_cluster(3, machine=logins()) as cluster:
-        if is_written_at_once:
-            await caller(cluster.raft("n2")).register()
-        await asyncio.sleep(10)
-        first, *others = await values_at(cluster)
-        assert others == [first, first]
-        assert first[2] == [first[0]] * is_written_at_once
-        status = await (await cluster.leader()).status()
-        assert not status.other_values
-        assert not status.diverged
-        await roll(cluster, logins(attempts=2))  # an edit counts for the values that were equal
-        assert await values_at(cluster) == [(first[0], 2, first[2])] * 3
-
-
-@pytest.mark.virtual_time
-@pytest.mark.slow
-async def test_a_deploy_before_the_first_command_assigns_nothing(logins):
-    async with memory_cluster(3, machine=logins(salt=b"a")) as cluster:
-        await cluster.leader()
-        await roll(cluster, logins(salt=b"b"))
-        assert await values_at(cluster) == [(b"b", 1, [])] * 3
-
-
-# --- keys that become equal -------------------------------------------------------------------------------------------
 
 
 def bank(compared, library="dataclass", run_on="leader"):

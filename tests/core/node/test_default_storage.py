@@ -1,21 +1,14 @@
-"""A node that names no storage opens the log of its folder, and a class that is not deterministic is told of
-``run_on``."""
+"""A node that names no storage opens the log of its folder."""
 
 import asyncio
-import inspect
-import re
 import shutil
-from contextlib import AsyncExitStack
-from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
-from live_folders import copy_folder
 
 from raftkit_cli.main import cli
-from raftkit_core import Node, Replicated, command, open_raft
-from raftkit_core.errors import ConfigError, Diverged, StorageCorrupt, UnknownScheme
-from raftkit_core.testing import rehearse
+from raftkit_core import open_raft
+from raftkit_core.errors import ConfigError, StorageCorrupt, UnknownScheme
 
 pytestmark = pytest.mark.slow
 
@@ -62,11 +55,6 @@ async def test_without_sqlite_no_new_log_begins_beside_a_database(tmp_path):
         await read(tmp_path / "n1", config_file=file)
 
 
-def test_the_docstring_of_open_raft_lists_every_parameter():
-    listed = re.findall(r"^    (\w+): ", inspect.getdoc(open_raft), flags=re.MULTILINE)
-    assert listed == list(inspect.signature(open_raft).parameters)
-
-
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db", "segments:a%20%3Fb", "segments://{}/disk"])
 async def test_nodes_and_commands_find_the_log_of_the_folder(storage, tmp_path):
     await write(tmp_path / "n1", storage=storage.format(tmp_path))
@@ -100,46 +88,3 @@ async def test_a_log_without_its_marker_is_found(tmp_path):
     await write(tmp_path)
     next(tmp_path.glob("segments-*")).unlink()
     assert await read(tmp_path) == b"value"
-
-
-class Silent(Replicated):
-    ids: list[str]
-
-    @command
-    def add(self) -> None:
-        self.ids.append(uuid4().hex)
-
-
-class Everywhere(Silent, run_on="all"):
-    pass
-
-
-class Heir(Everywhere):
-    pass
-
-
-def test_a_rehearsal_names_run_on():
-    with pytest.raises(AssertionError, match='run_on="leader"'):
-        rehearse(Everywhere).add().result()
-
-
-async def test_a_replay_that_differs_names_run_on(tmp_path, caplog):
-    async with opened(tmp_path / "n1", state_machine=Everywhere) as raft:
-        await raft.initialize(["n1"])
-        await Everywhere(raft).add()
-        copy_folder(tmp_path / "n1", tmp_path / "crashed")
-    async with opened(tmp_path / "crashed", state_machine=Everywhere) as raft:
-        with pytest.raises(Diverged):
-            await Everywhere(raft).add()
-    assert [line for line in caplog.messages if "is unchanged" in line and 'run_on="leader"' in line]
-
-
-@pytest.mark.virtual_time
-async def test_nodes_that_differ_name_run_on(caplog):
-    members = {name: Node(f"memory:differ/{name}") for name in ("n1", "n2", "n3")}
-    options = {"storage": "memory:", "network": "memory:differ", "initial_cluster": members}
-    async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(open_raft(name, state_machine=Heir, **options)) for name in members]
-        await Heir(nodes[0]).add()
-        await asyncio.sleep(30)
-    assert 'run_on="leader"' in caplog.text

@@ -1,14 +1,14 @@
 """An ``ExpiringDict`` has permanent keys, sorted pages and ``clear``, except in commands that every node runs."""
 
 from decimal import Decimal
-from math import inf
+from math import inf, nan
 
 import pytest
 
 from core.recipes.driven import Driven
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import CommandRejected
-from raftkit_core.recipes import Counters, ExpiringDict, expiring_dict
+from raftkit_core.recipes import Counters, ExpiringDict, expiring_dict, listing
 from raftkit_core.testing import advance, rehearse
 from raftkit_core.testing.cluster import memory_cluster
 
@@ -156,3 +156,27 @@ def test_a_subclass_keeps_its_own_clear(run_on):
             return "mine"
 
     assert rehearse(Own).clear().result() == "mine"
+
+
+def test_clear_removes_everything_or_names_the_limit(monkeypatch):
+    monkeypatch.setattr(listing, "MAX_CLEARED", 3)
+    codes = rehearse(ExpiringDict[str, int])
+    for code in "abcd":
+        codes.set(code, 1, ttl=inf)
+    with pytest.raises(ValueError, match=r"repeat clear\(limit="):
+        codes.clear()
+    assert [codes.clear(limit=1), codes.clear(), codes.clear()] == [1, 3, 0]
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys"), [(frozenset[int], [frozenset({1}), frozenset({2})]), (float, [1.0, nan])], ids=["sets", "nan"]
+)
+def test_a_page_refuses_keys_that_are_neither_before_nor_after_it(kind, keys):
+    class Held(Replicated):
+        cache: ExpiringDict[kind, int]
+
+    cache = rehearse(Held).cache
+    cache.set(keys[0], 1, 60).result()
+    assert cache.items(1, after=keys[0]).result() == []
+    with pytest.raises(TypeError, match="pages need keys that can be sorted"):
+        cache.items(1, after=keys[1]).result()
