@@ -3,6 +3,8 @@
 import asyncio
 import functools
 import sys
+from collections import defaultdict
+from types import ModuleType, SimpleNamespace
 
 import msgspec
 import pytest
@@ -88,3 +90,85 @@ def test_a_method_is_refused_if_other_tools_have_all_ids(monkeypatch):
     assert not watch_conversions(lambda shop: shop.lines, ())
     with pytest.raises(ConfigError, match=f"tool{TOOL_IDS[0]} and tool{TOOL_IDS[1]}"):
         watch_conversions(WAYS["plain"], ())
+
+
+class Registry:
+    def __init__(self):
+        self.helpers = {}
+
+    def find(self, name):
+        return self.helpers.get(name)
+
+
+def named(table):
+    return table, lambda name: table.get(name)
+
+
+def in_an_attribute(owner):
+    owner.helpers = {}
+    return owner.helpers, lambda name: owner.helpers.get(name)
+
+
+TABLES = {
+    "dict": lambda: named({}),
+    "defaultdict": lambda: named(defaultdict(None)),
+    "module": lambda: in_an_attribute(ModuleType("formats")),
+    "namespace": lambda: in_an_attribute(SimpleNamespace()),
+    "object": lambda: ((registry := Registry()).helpers, registry.find),
+}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("first", [{}, {"none": lambda lines: {}}, {"lines": lambda lines: {}}], ids=",".join)
+@pytest.mark.parametrize("kind", TABLES)
+async def test_a_helper_that_joins_a_table_later_loses_no_write(kind, first):
+    table, find = TABLES[kind]()
+    table.update(first)
+
+    class Shop(Replicated, name="shop/1"):
+        lines: Lines = {"bolt": Line(100)}  # noqa: RUF012
+
+        @command
+        def halve(self) -> None:
+            for line in helper(self.lines).values() if (helper := find("lines")) else ():
+                line.price //= 2
+
+        @query
+        def price(self) -> int:
+            return self.lines["bolt"].price
+
+    async with memory_cluster(3, machine=Shop) as cluster:
+        shop = Shop(await cluster.leader())
+        await shop.halve()
+        assert not Shop.__raftkit__.methods["halve"].reads_directly
+        table["lines"] = TABLE["lines"]
+        await shop.halve()
+        assert [await Shop(raft).price() for raft in cluster.rafts.values()] == [50] * 3
+
+
+@pytest.mark.parametrize(("table", "add"), [([], list.append), (set(), set.add)])
+def test_lists_and_sets_are_tables_too(table, add):
+    is_watched = watch_conversions(lambda shop: [each(shop) for each in table], ())
+    assert not is_watched
+    add(table, by_import)
+    assert is_watched
+
+
+def test_a_table_of_scalars_gets_no_method_watched():
+    discounts = {}
+    is_watched = watch_conversions(lambda shop: discounts.get("bolt"), ())
+    assert not is_watched
+    discounts["bolt"] = 5
+    assert not is_watched
+
+
+def test_a_method_that_may_fill_an_empty_table_is_watched_at_once():
+    helpers = {}
+    assert watch_conversions(lambda name: helpers.setdefault(name, getattr(functools, name)), ())
+
+
+def test_an_assert_that_pytest_has_rewritten_leads_nowhere():
+    def checked(shop):
+        assert shop.lines == {}
+
+    assert watch_conversions(checked, ()) is False
