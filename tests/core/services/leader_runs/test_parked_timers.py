@@ -7,6 +7,7 @@ from tills import everywhere, followers, lead, running
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import CommandRejected
+from raftkit_core.recipes import WorkQueue
 from raftkit_core.replicated.leader import machine
 from raftkit_core.replicated.tracking import timers
 
@@ -183,3 +184,39 @@ async def test_a_timer_that_schedules_one_beyond_a_limit_is_kept(monkeypatch, li
         (failed,) = await Chain(leader).failed_timers().until(timeout=5)
         assert (failed.method, limit in failed.failure) == ("step", True)
         assert [each.name for each in (await leader.status()).methods if each.failures] == ["step"]
+
+
+class OneJob(WorkQueue[str]):
+    max_jobs: int = 1
+
+
+class Reminders(Replicated):
+    jobs: OneJob
+
+    @command
+    def plan(self) -> None:
+        self.jobs.put("first")
+        self.after(seconds=1).jobs.put("direct")
+        self.after(seconds=2).remind("inner")
+        self.after(seconds=3).remind("")
+
+    @command
+    def remind(self, user: str) -> None:
+        if not user:
+            raise NotHeld
+        self.jobs.put(user)
+
+
+async def test_a_timer_that_a_recipe_refuses_is_kept_unlike_one_that_the_class_refuses():
+    async with running(machine=Reminders) as (_, leader):
+        app, items = Reminders(leader), []
+        await app.plan()
+        await asyncio.sleep(5)
+        failed = [(each.method, "QueueFull" in each.failure) for each in await app.failed_timers()]
+        assert sorted(failed) == [("jobs.put", True), ("remind", True)]
+        while job := await app.jobs.try_take():
+            items.append(job.item)
+            await app.jobs.ack(job.receipt)
+            await app.retry_timers()
+            await asyncio.sleep(1)
+        assert (sorted(items), await app.failed_timers()) == (["direct", "first", "inner"], [])
