@@ -17,6 +17,7 @@ from raftkit_core import Node, open_raft
 from raftkit_core.errors import WaitTimeout
 from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.testing.ports import free_urls
+from raftkit_http import SyncClient
 
 pytestmark = pytest.mark.slow
 
@@ -135,3 +136,14 @@ def test_a_command_that_would_lose_a_word_to_raftkit_is_not_run(raftkit, verb, l
 def test_a_command_that_keeps_all_its_words_is_run(raftkit, line, name):
     assert raftkit("lock", "--wait", "0s", *line.split()).exit_code == 0
     assert raftkit.cluster.calls[-1] == ("lock", (name, 0.0))
+
+
+def test_a_shared_lock_runs_beside_readers_but_not_beside_a_writer(raftkit: Any, serving: Any) -> None:
+    def status_of(*flags: str) -> int:
+        return raftkit("lock", "report", "--wait", "0", *flags, "--", PYTHON, "-c", "", endpoint=url).exit_code
+
+    with serving("kv") as url, SyncClient([url]) as client:
+        with client.lock("report", shared=True):
+            assert (status_of("--shared"), status_of()) == (0, 124)
+        with client.lock("report"):
+            assert status_of("--shared") == 124

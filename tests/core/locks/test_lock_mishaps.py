@@ -237,3 +237,13 @@ async def test_tokens_rise_across_restored_and_rebuilt_clusters(
         await use(raft)
     assert tokens == sorted(set(tokens))
     assert tokens[-1] < 2**53
+
+
+@virtual_time
+@pytest.mark.parametrize("shared", [False, True])
+async def test_a_reader_does_not_wait_for_its_own_lock(shared: bool) -> None:
+    async with memory_cluster(1) as cluster:
+        raft = cluster.raft("n1")
+        async with raft.lock("catalogue", shared=True):
+            with pytest.raises(LockHeld):
+                await token_of(raft.lock("catalogue", shared=shared))

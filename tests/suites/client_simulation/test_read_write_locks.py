@@ -1,4 +1,4 @@
-"""Two semaphores of one name are a read-write lock, also while leaders come and go (guides/locks.md)."""
+"""A lock with ``shared`` is a read-write lock, even while leaders come and go. So are two semaphores of one name."""
 
 import asyncio
 from itertools import permutations
@@ -19,7 +19,15 @@ WAIT_SECONDS = 20
 """Enough for one hold of everybody else, and an election."""
 
 
-def play(seed):
+def lock(client, limit):
+    return client.lock("a", shared=limit == READ)
+
+
+def semaphore(client, limit):
+    return client.semaphore("a", limit)
+
+
+def play(seed, kind=lock):
     random = Random(seed)
     holds = []
 
@@ -28,7 +36,7 @@ def play(seed):
             async with Client([host.url for host in world.cluster.running], timeout=10) as client:
                 await asyncio.sleep(2 if limit == WRITE else 0)
                 while (asked := world.now()) < ends:
-                    async with client.semaphore("a", limit) as held:
+                    async with kind(client, limit) as held:
                         holds.append(
                             hold := SimpleNamespace(limit=limit, asked=asked, began=world.now(), token=held.token)
                         )
@@ -56,7 +64,7 @@ def play(seed):
 
 @pytest.mark.parametrize("seed", seeds(2))
 def test_a_writer_is_alone_and_is_not_starved(seed):
-    play(seed)
+    play(seed, semaphore if seed % 2 else lock)
 
 
 def test_readers_that_ignore_a_writers_limit_are_found(monkeypatch):
