@@ -1,5 +1,6 @@
 """The manual's transport through a broker passes the kit, and runs real nodes."""
 
+import asyncio
 import os
 import secrets
 import socket
@@ -12,8 +13,12 @@ from pathlib import Path
 import pytest
 from waiting import until
 
+from raftkit_core.clock import SystemClock
+from raftkit_core.errors import AddressInUse
 from raftkit_core.testing import NetworkConformance
 from raftkit_core.testing.ports import free_ports
+from raftkit_core.testing.recording_service import RecordingService
+from raftkit_core.types.adapter import AdapterContext
 from raftkit_http import SyncClient
 from suites.frameworks.example_shop import installed
 
@@ -108,3 +113,21 @@ def test_three_nodes_with_a_secret(broker, with_plugin, tmp_path):
         with SyncClient(list(clients.values()), secret=secret, timeout=60) as client:
             client.kv_put("greeting", b"hello")
             assert client.kv_get("greeting").value == b"hello"
+
+
+async def test_a_node_starts_beside_a_dead_broker_and_a_silent_subscriber_but_not_twice(broker, monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLES)
+    import nats
+    from nats_transport import NatsNetworkFactory
+
+    watcher = await nats.connect(broker)
+    await watcher.subscribe(">")
+    await watcher.flush()
+    url = f"nats://n1:1?insecure=true&broker=nats://127.0.0.1:{free_ports(1)[0]},{broker}"
+    first, second = (NatsNetworkFactory(url, AdapterContext("n1", clock=SystemClock())) for _ in range(2))
+    try:
+        await first.serve("default", RecordingService("n1"))
+        with pytest.raises(AddressInUse):
+            await second.serve("default", RecordingService("n1"))
+    finally:
+        await asyncio.gather(first.close(), second.close(), watcher.close())
