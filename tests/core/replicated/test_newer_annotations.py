@@ -323,3 +323,32 @@ def test_a_model_may_not_rely_on_a_default_that_would_come_back_as_plain_data(de
     with_attribute(Holder[default])
     with nullcontext() if default == list[Decimal] else pytest.raises(ConfigError, match=r"write Holder\["):
         with_attribute(Holder)
+
+
+@needs_frozendict
+def test_any_in_a_frozendict_refuses_what_would_lose_its_type():
+    class Notes(Replicated):
+        @command
+        def note(self, values: frozendict[str, Any]) -> int:
+            return len(values)
+
+    assert rehearse(Notes).note(frozendict(price=1.5)) == 1
+    with pytest.raises(TypeError, match="Decimal would lose its type"):
+        rehearse(Notes).note(frozendict(price=Decimal(1)))
+
+
+def test_a_decorated_method_may_be_named_like_a_type():
+    def logged(method):
+        @functools.wraps(method)
+        def wrapper(*args, **kwargs):
+            return method(*args, **kwargs)
+
+        return wrapper
+
+    class Names(Replicated):
+        @query
+        @logged
+        def list(self, names: list[str]) -> list[str]:
+            return sorted(names)
+
+    assert rehearse(Names).list(["b", "a"]).result() == ["a", "b"]
