@@ -12,9 +12,9 @@ from raftkit_cli.subcommands.call import _find
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand, ConfigError, NotFound
 from raftkit_core.recipes import ExpiringDict, WorkQueue
-from raftkit_core.replicated.calls import LegacyDone
 from raftkit_core.replicated.description import call_from_json, describe_methods
 from raftkit_core.replicated.machine import machine_type
+from raftkit_core.replicated.running.inner_calls import LegacyDone
 from raftkit_core.testing import advance, rehearse
 from raftkit_core.testing.cluster import memory_cluster
 

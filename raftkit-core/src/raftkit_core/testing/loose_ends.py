@@ -6,8 +6,8 @@ from types import FrameType, NoneType
 from typing import Any, get_args
 
 from raftkit_core.replicated import attributes, methods
-from raftkit_core.replicated.calls import Done
 from raftkit_core.replicated.context import Context, is_unused
+from raftkit_core.replicated.running.inner_calls import Done
 from raftkit_core.replicated.running.statements import is_statement
 from raftkit_core.replicated.schema import Method
 
