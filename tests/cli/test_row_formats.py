@@ -13,10 +13,11 @@ import pytest
 from pydantic import BaseModel, BeforeValidator
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.remote.arguments import choices_at, parse_arguments
+from raftkit_cli.remote.arguments import parse_arguments
 from raftkit_cli.remote.csv_rows import CsvOptions
 from raftkit_cli.remote.row_formats import RowReader
 from raftkit_cli.remote.row_values import ROW_VALUES_MAX
+from raftkit_cli.remote.schemas import choices_at
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand
 from raftkit_core.replicated.description import call_from_json, describe_methods

@@ -202,3 +202,24 @@ def test_an_invalid_cluster_name_is_reported_where_it_was_given(tmp_path: Path, 
     path.write_text("")
     with pytest.raises(ConfigError, match=r"^override cluster must be 1 to 63"):
         load_node_file(path).config({"cluster": name})
+
+
+@pytest.mark.parametrize(
+    ("text", "sections"),
+    [
+        ("[node]\nautopilot = true", "[bootstrap]"),
+        ("autopilot = true", "[bootstrap]"),
+        ('[network]\nsecret_file = "a"', "[security]"),
+        ('[node]\nca = "a"', "[security] or [client]"),
+        ('[storage]\ncluster = "a"', "[node]"),
+    ],
+)
+def test_a_key_in_the_wrong_section_is_told_its_own(text: str, sections: str) -> None:
+    with pytest.raises(ConfigError, match="unknown key") as refused:
+        parse_node_file(text)
+    assert refused.value.hint == f"write it in {sections}"
+
+
+def test_a_member_is_spelled_as_on_the_command_line() -> None:
+    file = parse_node_file('[bootstrap]\ninitial_cluster = { n1 = "wire://h:1?a=b&client=http://h:2" }')
+    assert file.initial_cluster == {"n1": Node("wire://h:1?a=b", "http://h:2")}

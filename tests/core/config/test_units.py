@@ -40,3 +40,11 @@ def test_sizes_are_read_as_bytes(text: str | int, expected: int) -> None:
 def test_an_invalid_duration_is_refused(text: object) -> None:
     with pytest.raises(ValueError, match="expected a duration like 250ms"):
         parse_duration_ms(text)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("parse", [parse_duration_ms, parse_duration_s])
+def test_a_capital_m_is_neither_months_nor_minutes(parse) -> None:
+    for text in "6M", "6 M", "1h30M":
+        with pytest.raises(ValueError, match="could be months or minutes"):
+            parse(text)
+    assert [parse(text) for text in ("6MIN", "6MS", "6H")] == [parse(text) for text in ("6m", "6ms", "6h")]

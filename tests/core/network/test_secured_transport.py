@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from seeding import seeds
 from waiting import eventually
-from wire_plugin import Wire, WireConnection
+from wire_plugin import Wire, WireConnection, WirePlugin
 
 from raftkit_core import Node, Security, open_raft
 from raftkit_core.admin.secret_tls import trusting
@@ -171,3 +171,22 @@ async def test_changed_first_messages_get_nothing_and_log_no_bug(seed, caplog):
             writer.transport.abort()
         await hello(source, target)
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+async def test_the_start_line_takes_an_address_with_its_client_port():
+    peers = {name: new_url() for name in ("n1", "n2", "n3")}
+    clients = {name: f"https://127.0.0.1:{port}" for name, port in zip(peers, free_ports(3), strict=True)}
+    members = {name: Node(f"{peers[name]}?client={clients[name]}") for name in peers}
+    later = members.pop("n3")
+    options = {"storage": "memory:", "secret": OLD, "plugins": [WirePlugin()]}
+    async with AsyncExitStack() as nodes:
+        await nodes.enter_async_context(open_raft("n3", network=later.peer, **options))
+        for name, node in members.items():
+            raft = await nodes.enter_async_context(
+                open_raft(name, network=node.peer, initial_cluster=members, **options)
+            )
+        await raft.wait(60).any_leader()
+        await raft.add_learner("n3", later, timeout=60)
+        await raft.kv_put("a", b"", timeout=60)
+        found = {each.id: (each.node.peer, each.node.client) for each in (await raft.status()).members}
+    assert found == {name: (peers[name], clients[name]) for name in peers}

@@ -7,7 +7,7 @@ import base64
 import json
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from functools import cache
@@ -16,20 +16,11 @@ from typing import Any, NoReturn
 import msgspec
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_core.types.methods import DEFINITIONS, PARTIAL, MethodInfo, ParameterInfo
-from raftkit_core.types.units import parse_duration_s
+from raftkit_cli.remote.row_values import RowValues, ValueWarnings
+from raftkit_cli.remote.schemas import JSON_TYPES, Number, Schema, choices_at, choices_of, kind_of, may_describe
+from raftkit_core.types.methods import PARTIAL, MethodInfo, ParameterInfo
+from raftkit_core.types.units import MonthsOrMinutes, parse_duration_s
 
-Schema = Mapping[str, Any]
-
-_JSON_TYPES: dict[type, str] = {
-    type(None): "null",
-    bool: "boolean",
-    int: "integer",
-    float: "number",
-    str: "string",
-    list: "array",
-    dict: "object",
-}
 _KEYWORD_VALUES = {"true": True, "false": False, "null": None, "none": None}
 _EXAMPLES = {"array": "'[…]'", "object": "'{…}'"}
 
@@ -79,29 +70,15 @@ def parse_arguments(method: MethodInfo, words: Sequence[str], definitions: Mappi
         if "str" in parameters[name].type.split(" | "):  # the word null is text here
             choices = [choice for choice in choices if choice.get("type") != "null"]
         try:
-            arguments[name] = with_numbers(
-                parse_json(text, Number) if left != name else _value(text, choices), choices, definitions, _finite
-            )
+            data = parse_json(text, Number) if left != name else _value(text, choices)
+            data = RowValues(choices, definitions, ValueWarnings(), name).checked(data)
+            arguments[name] = with_numbers(data, choices, definitions, _finite)
         except ValueError as error:
             detail = f": {error}" if str(error) else ""
             refuse(f"{name} must be {parameters[name].type}, not {text[:60]!r}{detail}")
     if missing := [name for name, parameter in parameters.items() if parameter.required and name not in arguments]:
         refuse(f"{method.name}() needs {', '.join(missing)}")
     return arguments
-
-
-def choices_of(schema: Schema, definitions: Mapping[str, Schema]) -> Iterator[Schema]:
-    """Yield the alternatives of a union, with references resolved. Each has a ``type``, unless it allows any value."""
-    if "$ref" in schema:
-        yield from choices_of(definitions[schema["$ref"].removeprefix(DEFINITIONS)], definitions)
-    elif members := schema.get("anyOf") or schema.get("oneOf"):
-        for member in members:
-            yield from choices_of(member, definitions)
-    elif "enum" in schema or "const" in schema:
-        for value in schema.get("enum") or [schema.get("const")]:
-            yield {"type": _JSON_TYPES[type(value)], "const": value}
-    else:
-        yield schema
 
 
 def _value(text: str, choices: Sequence[Schema]) -> Any:
@@ -115,7 +92,7 @@ def _value(text: str, choices: Sequence[Schema]) -> Any:
     texts = [choice for choice in choices if choice["type"] == "string" and choice.get("const", text) == text]
     with suppress(ValueError):
         value = _scalar(text)
-        kind = _JSON_TYPES[type(value)]
+        kind = JSON_TYPES[type(value)]
         fits = any(
             choice["type"] in (kind, "number" if kind == "integer" else kind) and choice.get("const", value) == value
             for choice in choices
@@ -153,8 +130,12 @@ def _text(text: str, schema: Schema) -> str:
     if schema.get("contentEncoding") == "base64":
         return base64.b64encode(text.encode("utf-8", "surrogateescape")).decode()
     if schema.get("format") == "duration":
-        with suppress(ValueError):
+        try:
             return f"PT{parse_duration_s(text):f}S"
+        except MonthsOrMinutes:
+            raise
+        except ValueError:
+            pass  # the node reads ISO 8601
     return _utf8(text)
 
 
@@ -182,14 +163,6 @@ def _as_written(text: str) -> float | msgspec.Raw:
         if (exact := Decimal(text)).compare_total(Decimal(repr(number))):
             return msgspec.Raw(f"{exact:e}")
     return number
-
-
-class Number(str):
-    """A number with a fraction or an exponent, as it was written."""
-
-
-def format_of(choice: Schema) -> str:
-    return str(choice.get("format") or choice.get("x-format", ""))
 
 
 def with_numbers(
@@ -237,19 +210,6 @@ def with_numbers(
     return _finite(data) if "number" in kinds and "decimal" not in kinds else untyped(str(data))
 
 
-def kind_of(choice: Schema) -> str:
-    return "decimal" if choice.get("format") == "decimal" else str(choice.get("type", "any"))
-
-
-def may_describe(choice: Schema, record: Mapping[str, Any]) -> bool:
-    """Whether ``record`` has the required fields and the tag of this member of a union."""
-    for name, field in choice.get("properties", {}).items():
-        tags = [field["const"]] if "const" in field else field.get("enum", ())
-        if len(tags) == 1 and name in record and str(record[name]) != str(tags[0]):
-            return False
-    return all(name in record for name in choice.get("required", ()))
-
-
 def _has_tag(choice: Schema, items: list[Any]) -> bool:
     """Whether an array begins with the tag of this member of a union, if that has one."""
     tags = (choice.get("prefixItems") or [{}])[0].get("enum", ())
@@ -260,20 +220,6 @@ def _has_fields(choice: Schema, record: Mapping[str, Any]) -> bool:
     """Whether ``choice`` is an object that declares or allows every field of ``record``."""
     is_open = "properties" not in choice or choice.get("additionalProperties")
     return kind_of(choice) in ("object", "any") and bool(is_open or record.keys() <= choice["properties"].keys())
-
-
-def choices_at(key: str | int, choices: Sequence[Schema], definitions: Mapping[str, Schema]) -> list[Schema]:
-    """Return the alternatives that ``choices`` have for a field, key or position."""
-    found: list[Schema] = []
-    for choice in choices:
-        if isinstance(key, str):
-            inner = choice.get("properties", {}).get(key, choice.get("additionalProperties"))
-        else:
-            positions = choice.get("prefixItems", ())
-            inner = positions[key] if key < len(positions) else choice.get("items")
-        if isinstance(inner, dict):
-            found += choices_of(inner, definitions)
-    return found
 
 
 @cache

@@ -10,8 +10,9 @@ from datetime import date, datetime, time
 from itertools import chain, dropwhile
 from typing import Any, BinaryIO, NamedTuple
 
-from raftkit_cli.remote.arguments import Number, Schema, choices_at, format_of, kind_of, may_describe, parse_json
+from raftkit_cli.remote.arguments import parse_json
 from raftkit_cli.remote.row_values import ValueWarnings, check_size
+from raftkit_cli.remote.schemas import Number, Schema, choices_at, format_of, kind_of, may_describe
 from raftkit_core.util.shell_words import shell_word
 from raftkit_core.util.text_files import LINE_BYTES_MAX, TooLarge, lines_of
 

@@ -9,9 +9,10 @@ from typing import Any, BinaryIO, NamedTuple
 import msgspec
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.remote.arguments import Number, Schema, json_decoder, parse_json, with_numbers
+from raftkit_cli.remote.arguments import json_decoder, parse_json, with_numbers
 from raftkit_cli.remote.csv_rows import CsvOptions, CsvRows
 from raftkit_cli.remote.row_values import ROW_VALUES_MAX, RowValues, ValueWarnings, check_size
+from raftkit_cli.remote.schemas import Number, Schema
 from raftkit_core.util.text_files import LINES_BYTES_MAX, decode_text, lines_of, read_stream
 
 FORMATS_HINT = "give one JSON value on each line, or a JSON array with --format json, or CSV with --format csv"

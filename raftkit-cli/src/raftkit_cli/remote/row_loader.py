@@ -18,16 +18,11 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import is_terminal
 from raftkit_cli.node.offline import Meter
-from raftkit_cli.remote.arguments import (
-    Schema,
-    choices_at,
-    choices_of,
-    parse_arguments,
-    signature,
-)
+from raftkit_cli.remote.arguments import parse_arguments, signature
 from raftkit_cli.remote.client import FOREVER_S, with_client
 from raftkit_cli.remote.csv_rows import CsvOptions
 from raftkit_cli.remote.row_formats import FORMATS_HINT, Row, RowReader
+from raftkit_cli.remote.schemas import Schema, choices_at, choices_of
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, RaftError
 from raftkit_core.offline.store import Progress
 from raftkit_core.sessions.client import WRITE_TIMEOUT

@@ -1,4 +1,4 @@
-"""Finds the values in a row that a node would accept, but not with the meaning that they have in the file."""
+"""Finds the values in a row or an argument that a node would accept, but with another meaning than the user's."""
 
 import base64
 import math
@@ -7,17 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
-from raftkit_cli.remote.arguments import Number, Schema, choices_at, format_of, kind_of, may_describe
+from raftkit_cli.remote.schemas import Number, Schema, choices_at, format_of, kind_of, may_describe
+from raftkit_core.types.typed_times import refuse_unlikely_number
 
 ROW_VALUES_MAX = 1_000_000
 """Limit for the values in a row of JSON, or in a cell with JSON. It is checked before they take memory."""
 _JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[][{},]')
-_DIGITS = re.compile(r"[-+]?\d+(\.\d*)?", re.ASCII)
 _HEXADECIMAL = re.compile(r"0x[0-9a-fA-F]{6,}|(?=.*\d)([0-9a-f]{16,}|[0-9A-F]{16,})", re.ASCII)
-_UNIX_SECONDS = (365 * 86400, 1e10)
-"""From 1971 to 2286. Serial numbers of spreadsheets, Julian days and 20300102 are below that."""
-_UNIX_MILLISECONDS = (3e11, 1e13)
-"""From 1979 to 2286. 203001020930 is below that, and 20300102093000 above."""
 
 
 class ValueWarnings:
@@ -53,8 +49,14 @@ def check_size(text: str, start: int = 0) -> None:
 class RowValues:
     """Goes through rows of one of the types ``choices``."""
 
-    def __init__(self, choices: Sequence[Schema], definitions: Mapping[str, Schema], warnings: ValueWarnings) -> None:
-        self._root = _Place("the row", choices, definitions)
+    def __init__(
+        self,
+        choices: Sequence[Schema],
+        definitions: Mapping[str, Schema],
+        warnings: ValueWarnings,
+        name: str = "the row",
+    ) -> None:
+        self._root = _Place(name, choices, definitions)
         self._warnings = warnings
 
     def checked(self, row: Any) -> Any:
@@ -74,8 +76,8 @@ class RowValues:
             self._warnings.add(place.name, data, f"which looks like a printed float and is stored as it is; {advice}")
         if place.takes_bytes and type(data) is str:
             return self._base64(data, place.name)
-        if place.time and (type(data) in (int, Number) or (type(data) is str and _DIGITS.fullmatch(data))):
-            _check_timestamp(str(data), place)
+        if place.time:
+            refuse_unlikely_number(data, place.name, is_clock=place.time == "time")
         return data
 
     def _base64(self, text: str, name: str) -> str:
@@ -125,15 +127,6 @@ class _Place:
         if key not in self._inner:
             self._inner[key] = _Place(name, choices(), self._definitions)
         return self._inner[key]
-
-
-def _check_timestamp(text: str, place: _Place) -> None:
-    """pydantic reads any number as Unix time, or as seconds since midnight. Raises: ValueError if that is unlikely."""
-    size = abs(float(text))
-    is_unix_time = not size or any(low <= size < high for low, high in (_UNIX_SECONDS, _UNIX_MILLISECONDS))
-    if place.time == "time" or not is_unix_time:
-        example = "09:30:00" if place.time == "time" else "2030-01-02 09:30:00"
-        raise ValueError(f"{place.name} must be a time such as {example}, not the number {text[:60]}")
 
 
 def _is_printed_float(text: str) -> bool:

@@ -19,7 +19,8 @@ PRIORITIES = {str(number): number for number in range(PRIORITY_MAX + 1)}
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """The addresses of a member, and the id of its stored data.
 
-    ``peer`` is parsed only by the network plugin; ``client=None`` means that clients use the same address. ``store_id``
+    ``peer`` is parsed only by the network plugin; ``client=None`` means that clients use the same address. As on the
+    command line, ``wire://h:1?client=http://h:2`` gives both. ``store_id``
     (32 hex digits) identifies the member's stored data. If the member reports another id, its data was lost or
     replaced, and its votes and acknowledgements do not count. If ``store_id`` is None, any id is accepted and this
     protection is off (``bind=False``).
@@ -43,6 +44,20 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     def with_store_of(self, known: Node) -> Node:
         """Return a node with this node's addresses, and with the store id and tags of ``known``."""
         return Node(self.peer, self.client, known.store_id, known.tags)
+
+
+def with_client_split(node: Node) -> Node:
+    """Move the option ``client`` of an address such as ``tcp://h:1?client=http://h:2`` to ``node.client``, unless that
+    is given. Other options stay with the peer address."""
+    address, _, query = node.peer.partition("?")
+    options = query.split("&")
+    clients = [each.removeprefix("client=") for each in options if each.startswith("client=")]
+    if not clients:
+        return node
+    others = "&".join(each for each in options if each and not each.startswith("client="))
+    return msgspec.structs.replace(
+        node, peer=f"{address}?{others}" if others else address, client=node.client or clients[0]
+    )
 
 
 def with_set_priority(node: Node, known: Node | None) -> Node:

@@ -19,6 +19,10 @@ BYTES = {
 """Binary and decimal units; letter case does not matter."""
 
 
+class MonthsOrMinutes(ValueError):
+    """A duration has a capital M, which systemd reads as months, and others as minutes."""
+
+
 def parse_duration_ms(text: str | int) -> int:
     """Whole milliseconds of ``250ms``, ``1.5s``, ``2m``, ``1h30m``, ``7d``. A number without a unit is in milliseconds.
 
@@ -91,6 +95,8 @@ def _quantity(text: object, units: dict[str, int], default_unit: str, expected: 
         return text * units[default_unit], 1
     match = _QUANTITY.match(text) if isinstance(text, str) else None
     unit = None if match is None else units.get(match[2].lower() or default_unit)
+    if match is not None and match[2] == "M" and units is MILLISECONDS:
+        raise MonthsOrMinutes(f"{text} could be months or minutes: write m for minutes, or days, as in 180d")
     if match is None or unit is None:
         raise ValueError(f"expected {expected}, got {text!r}")
     whole, _, fraction = match[1].partition(".")

@@ -17,6 +17,7 @@ from raftkit_core.replicated.indexing.ordering import END, ordered
 from raftkit_core.replicated.leader.paths import MAX_SHOWN_BYTES, look_up
 from raftkit_core.replicated.running.state import State
 from raftkit_core.types.data import StateValue
+from raftkit_core.types.typed_times import with_seconds
 
 MAX_RECORDS = 20
 _LITERALS = {"null": None, "none": None, "true": True, "false": False}
@@ -60,7 +61,7 @@ def _encodings_of(word: str) -> Iterator[bytes]:
     texts = [word]
     with suppress(ValueError, msgspec.MsgspecError):
         texts.append(msgspec.json.decode(word, type=str))
-    for text in texts:
+    for text in map(with_seconds, texts):
         for kind in _VALUE_TYPES:
             with suppress(ValueError, ArithmeticError, msgspec.MsgspecError):
                 yield ordered(msgspec.convert(text, kind))

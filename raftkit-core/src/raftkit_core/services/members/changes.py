@@ -61,6 +61,7 @@ from raftkit_core.types.membership import (
     ReplaceAllVoters,
     ReplaceLearner,
     SetNodes,
+    with_client_split,
 )
 from raftkit_core.types.messages import HelloResponse
 from raftkit_core.types.metrics import RaftMetrics, ServerState
@@ -535,7 +536,7 @@ def checked_node(node: object) -> Node:
     if not isinstance(node, Node):
         raise ConfigError(f"a member must be a Node, not {type(node).__name__}", hint=hint)
     try:
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(node), type=Node)
+        return with_client_split(msgspec.msgpack.decode(msgspec.msgpack.encode(node), type=Node))
     except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
         raise ConfigError(f"the addresses and tags of a Node must be text: {error}", hint=hint) from None
 
