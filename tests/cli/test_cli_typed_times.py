@@ -103,7 +103,7 @@ def posted(url, body):
     ("typed", "meant"),
     [
         ("2031-05-06T09:30", "2031-05-06 09:30:00"),
-        ("2031-05-06 09:30+02:00", "2031-05-06 09:30:00+02:00"),
+        ("2031-05-06 09:30+02:00", "2031-05-06 07:30:00+00:00"),
         ("2031-05-06T09:30Z", "2031-05-06 09:30:00+00:00"),
     ],
 )
@@ -112,7 +112,7 @@ def test_a_time_may_lack_its_seconds(run, url, typed, meant):
     assert meant in posted(f"{url}/v1/commands/remind", {"when": typed})
     for words in ("call", "remind", "--each", "when"), ("state", "set", "due", f'"{typed}"'):
         run("call", "remind", "when:=null")
-        assert run(*words, input=f'"{typed}"').exit_code == 0
+        assert run(*words, stdin=f'"{typed}"').exit_code == 0
         assert run("call", "show").stdout == f"{meant} None\n"
 
 
@@ -158,7 +158,7 @@ def test_the_command_line_reads_no_compact_date_as_unix_time(run, url, number):
         ("call", "visit", "--each", "visit"),
         ("state", "set", "visits", "1", visit),
     ):
-        refused = run(*words, input=visit)
+        refused = run(*words, stdin=visit)
         assert (refused.exit_code != 0, "such as 2030-01-02 09:30:00, not the number" in refused.stderr) == (True, True)
     assert "1970-" in posted(f"{url}/v1/commands/visit", {"visit": json.loads(visit)}), "HTTP keeps pydantic's rule"
 

@@ -346,7 +346,7 @@ def test_a_decorated_method_may_be_named_like_a_type():
         return wrapper
 
     class Names(Replicated):
-        @query
+        @command
         @logged
         def list(self, names: list[str]) -> list[str]:
             return sorted(names)
