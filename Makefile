@@ -3,6 +3,7 @@
 
 UV := .uv/bin/uv
 UV_VERSION := 0.14.1
+SYSTEMS := linux darwin win32
 DISTRIBUTIONS := $(patsubst %,dist/raftkit_%-*,core sqlite redis http cli)
 export PATH := $(CURDIR)/.uv/bin:$(PATH)
 export UV_CACHE_DIR ?= $(CURDIR)/.uv/cache
@@ -33,7 +34,7 @@ sim: $(UV) ## simulate clusters under faults, and check every step
 lint: $(UV) ## check style, types and imports
 	$(RUN) ruff check .
 	$(RUN) ruff format --check .
-	for system in linux darwin win32; do $(RUN) mypy --platform $$system --cache-dir .mypy_cache/$$system || exit; done
+	for system in $(SYSTEMS); do $(RUN) mypy --platform $$system --cache-dir .mypy_cache/$$system || exit; done
 	$(RUN) lint-imports
 
 format: $(UV) ## format the code

@@ -21,9 +21,9 @@ jobs:
       - id: choose
         run: |
           case $GITHUB_EVENT_NAME in
-            schedule) echo "explore 60" ;;
+            schedule) printf '%s\n' "explore 60" "release thorough" ;;
             workflow_dispatch) .ci/release --list | sed 's/^/release /' ;;
-            *) printf '%s\n' "run lint site demo default default-on-newest wheels" "run slow channels" "run newest-release" \
+            *) printf '%s\n' "run lint site default drivers wheels" "run ordinary channels" "run newest-release" \
                  "run hosts short simulators shortage-sample leaks-sample" ;;
           esac | jq --raw-input --raw-output --null-input '"list=\([inputs])"' >> "$GITHUB_OUTPUT"
 

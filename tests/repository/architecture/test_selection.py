@@ -20,22 +20,26 @@ def pytest_collection_finish(session):
     for item in session.items:
         part = selection.part_of(item)
         print("TEST", part, selection.may_have_tests(item.path, part), item.nodeid)
+        for marker in item.iter_markers("claim"):
+            print("CLAIM", part, *marker.args)
 """
 
 
 def parts_run_by(script):
     """The parts that the script runs whole, with no other filter on their line. One may run on several systems."""
-    line = r"^[^#\n]*--part ([\w-]+)(?: -n \d| --quiet|; }|\"| \$\{strict\[\*\]\})*$"
+    line = r"^[^#\n]*--part ([\w-]+)(?: -n \d|; }|\"| \$\{pytest_options\[\*\]\})*$"
     return list(dict.fromkeys(re.findall(line, (ROOT / ".ci" / script).read_text(), re.MULTILINE)))
 
 
 def test_each_part_is_run_by_one_script():
-    assert sorted(parts_run_by("run") + parts_run_by("release")) == sorted(selection.PARTS)
+    assert sorted({*parts_run_by("run"), *parts_run_by("release")}) == sorted(selection.PARTS)
+    assert set(parts_run_by("run")) & set(parts_run_by("release")) == {"slow"}, "on the other Python"
     assert parts_run_by("run") == ["default", "slow", "newest-release", "hosts", "short"]
     assert set(parts_run_by("run")) == selection.BEFORE_A_MERGE
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.timeout(600)
 def test_every_collected_test_is_run_by_one_script(tmp_path, monkeypatch):
     (tmp_path / "listing.py").write_text(LISTING)
@@ -51,6 +55,10 @@ def test_every_collected_test_is_run_by_one_script(tmp_path, monkeypatch):
     assert {part for part, _, name in tests if NEWEST in name} <= {*parts_run_by("run"), "thorough"}
     by_default = {name.split("/")[1] for part, _, name in tests if part == "default"}
     assert by_default >= {"core", "cli", "http", "sqlite", "redis_storage"}
+
+    claims = re.findall(r"^CLAIM (\S+) (.*)", output, re.MULTILINE)
+    before_a_merge = {name for part, names in claims if part in selection.BEFORE_A_MERGE for name in names.split()}
+    assert {name for part, names in claims if part == "thorough" for name in names.split()} <= before_a_merge
 
 
 def parts_of(script):
