@@ -158,13 +158,15 @@ def test_a_table_of_scalars_gets_no_method_watched():
     discounts = {}
     is_watched = watch_conversions(lambda shop: discounts.get("bolt"), ())
     assert not is_watched
-    discounts["bolt"] = 5
-    assert not is_watched
+    for count in 1, 1000:
+        discounts.update(dict.fromkeys(range(count), 5))
+        assert not is_watched
 
 
 def test_a_method_that_may_fill_an_empty_table_is_watched_at_once():
     helpers = {}
     assert watch_conversions(lambda name: helpers.setdefault(name, getattr(functools, name)), ())
+    assert watch_conversions(lambda: helpers.update(enumerate(Registry.__subclasses__())), ())
 
 
 def test_an_assert_that_pytest_has_rewritten_leads_nowhere():
@@ -172,3 +174,25 @@ def test_an_assert_that_pytest_has_rewritten_leads_nowhere():
         assert shop.lines == {}
 
     assert watch_conversions(checked, ()) is False
+
+
+FORMATS = {}
+
+
+def test_a_table_may_be_replaced(monkeypatch):
+    enclosed, owner = {}, SimpleNamespace(formats={})
+    watches = [watch_conversions(each, ()) for each in (lambda: FORMATS, lambda: enclosed, lambda: owner.formats)]
+    assert not any(watches)
+    enclosed = owner.formats = {"lines": by_import}
+    monkeypatch.setitem(globals(), "FORMATS", enclosed)
+    assert all(watches)
+
+
+@pytest.mark.parametrize("helper", [{"lines": by_import}, {by_import: 1}], ids=["value", "key"])
+def test_a_helper_may_follow_a_placeholder(helper):
+    table = {}
+    is_watched = watch_conversions(lambda: table, ())
+    table["lines"] = None
+    assert not is_watched
+    table |= helper
+    assert is_watched
