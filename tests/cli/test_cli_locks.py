@@ -145,5 +145,7 @@ def test_a_shared_lock_runs_beside_readers_but_not_beside_a_writer(raftkit: Any,
     with serving("kv") as url, SyncClient([url]) as client:
         with client.lock("report", shared=True):
             assert (status_of("--shared"), status_of()) == (0, 124)
+            assert "holds, shared" in raftkit("lock", "list", endpoint=url).stdout
         with client.lock("report"):
             assert status_of("--shared") == 124
+            assert "shared" not in raftkit("lock", "list", endpoint=url).stdout

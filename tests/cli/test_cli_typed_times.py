@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from raftkit_core import Replicated, command, query
+from raftkit_core import Replicated, command, index, query
 from raftkit_core.state_machine.simple import SimpleStateMachine
 
 pytestmark = pytest.mark.slow
@@ -20,6 +20,8 @@ pytestmark = pytest.mark.slow
 
 class Visit(BaseModel):
     when: datetime
+    guests: int = 0
+    notes: dict[str, datetime] | dict[str, Any] = {}
 
 
 @dataclass
@@ -31,7 +33,9 @@ class Shift:
 
 class Diary(Replicated, name="diary/1"):
     visits: dict[int, Visit]
-    shifts: dict[int, Shift]
+    shifts: dict[int, Shift] = {}  # noqa: RUF012
+    by_begin = index(shifts, lambda shift: shift.begins)
+    by_note = index(shifts, lambda shift: shift.note)
     due: datetime | None
 
     @command
@@ -119,6 +123,8 @@ def test_a_time_may_lack_its_seconds(run, url, typed, meant):
 def test_times_are_completed_in_records_and_keys_but_text_stays(run):
     shift = {"begins": "09:30", "days": {"2031-05-06T09:30": ""}, "note": "09:30"}
     assert run("call", "plan", f"shift={json.dumps(shift)}").stdout == "09:30:00 2031-05-06 09:30:00 09:30\n"
+    for words in ("by_begin", "09:30"), ("by_note", '"09:30"'):
+        assert json.loads(run("state", "get", *words).stdout)["count"] == 1
 
 
 def test_a_custom_state_machine_takes_such_times_too(serving):
@@ -148,6 +154,8 @@ def test_a_refused_date_shows_a_right_one(run, words, example):
 def test_another_mistake_beside_a_right_date_shows_none(run):
     refused = run("call", "plan", 'shift={"begins": "09:30", "days": {}, "note": 7}')
     assert ("$.note" in refused.stderr, "write it like" in refused.stderr) == (True, False)
+    refused = run("call", "visit", 'visit={"when": 1935826200, "guests": "many"}')
+    assert ("guests" in refused.stderr, "write it like" in refused.stderr) == (True, False)
 
 
 @pytest.mark.parametrize("number", ['"20310506"', "20310506", "45000.5"])
@@ -164,7 +172,10 @@ def test_the_command_line_reads_no_compact_date_as_unix_time(run, url, number):
 
 
 def test_a_model_still_takes_unix_time(run):
-    assert run("call", "visit", 'visit={"when": 1935826200}').stdout == "2031-05-06 09:30:00+00:00\n"
+    assert (
+        run("call", "visit", 'visit={"when": 1935826200, "notes": {"n": [5], "m": 5}}').stdout
+        == "2031-05-06 09:30:00+00:00\n"
+    )
     assert run("state", "set", "visits", "1", '{"when": 1935826200}').exit_code == 0
 
 

@@ -209,13 +209,14 @@ def test_an_invalid_cluster_name_is_reported_where_it_was_given(tmp_path: Path, 
     [
         ("[node]\nautopilot = true", "[bootstrap]"),
         ("autopilot = true", "[bootstrap]"),
+        ("[autopilot]\nvoters = 3", "[bootstrap], as autopilot = { voters = 3 }"),
         ('[network]\nsecret_file = "a"', "[security]"),
         ('[node]\nca = "a"', "[security] or [client]"),
         ('[storage]\ncluster = "a"', "[node]"),
     ],
 )
 def test_a_key_in_the_wrong_section_is_told_its_own(text: str, sections: str) -> None:
-    with pytest.raises(ConfigError, match="unknown key") as refused:
+    with pytest.raises(ConfigError, match="unknown") as refused:
         parse_node_file(text)
     assert refused.value.hint == f"write it in {sections}"
 

@@ -114,7 +114,14 @@ class _Place:
         elif key not in self._fields:
             key = ""
         name = key if isinstance(key, str) and key else self.name
-        return self._cached(key, name, lambda: choices_at(key, self.choices, self._definitions))
+        return self._cached(
+            key, name, lambda: [] if self._is_untyped(key) else choices_at(key, self.choices, self._definitions)
+        )
+
+    def _is_untyped(self, key: str | int) -> bool:
+        """Whether a member of a union takes any value at ``key``."""
+        open_ones = (each for each in self.choices if each.get("additionalProperties") is True)
+        return isinstance(key, str) and any(key not in each.get("properties", ()) for each in open_ones)
 
     def of_record(self, record: Mapping[str, Any]) -> _Place:
         """Leave out the members of a union that ``record`` cannot be."""

@@ -9,6 +9,7 @@ from raftkit_core.errors import BadRequest
 from raftkit_core.locks.state import LockRecord, LockRequestId
 from raftkit_core.sessions.state import Sessions
 from raftkit_core.system.machine import SystemMachine
+from raftkit_core.types.locks import MAX_CAPACITY
 from raftkit_core.util.checkpoint import checkpoint
 
 REQUESTS_SHOWN = 3
@@ -99,6 +100,7 @@ def _first(places: Iterable[tuple[LockRequestId, LockRecord]], sessions: Session
             pid=details.owner.pid or None,
             age_ms=_age_ms(record.wall_ms, wall),
             evicted=details.is_evicted,
+            shared=record.capacity == MAX_CAPACITY,
         )
         for (session, _), record in islice(places, REQUESTS_SHOWN)
         for details in (sessions.details(session),)

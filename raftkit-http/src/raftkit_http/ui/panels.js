@@ -103,7 +103,7 @@ function who(first, total) {
     const session = `session ${place.session}`;
     const row = make("p", {title: place.token ? `${session}, token ${place.token}` : session}, make("bdi", {text: place.label || session}));
     if (place.label) row.append(" ", make("span", {class: "term", text: session}));
-    const details = [place.host, place.pid && `pid ${place.pid}`, place.host && minutes(place.age_ms), place.evicted && "evicted"].filter(Boolean).join(", ");
+    const details = [place.host, place.pid && `pid ${place.pid}`, place.host && minutes(place.age_ms), place.shared && "shared", place.evicted && "evicted"].filter(Boolean).join(", ");
     if (details) {
       row.title += `, ${details}`;
       row.append(" ", make("bdi", {class: "term", text: details}));

@@ -61,7 +61,7 @@ def _encodings_of(word: str) -> Iterator[bytes]:
     texts = [word]
     with suppress(ValueError, msgspec.MsgspecError):
         texts.append(msgspec.json.decode(word, type=str))
-    for text in map(with_seconds, texts):
+    for text in texts:
         for kind in _VALUE_TYPES:
             with suppress(ValueError, ArithmeticError, msgspec.MsgspecError):
-                yield ordered(msgspec.convert(text, kind))
+                yield ordered(msgspec.convert(with_seconds(text) if kind in (datetime, time) else text, kind))
