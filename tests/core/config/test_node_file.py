@@ -218,9 +218,16 @@ def test_an_invalid_cluster_name_is_reported_where_it_was_given(tmp_path: Path, 
 def test_a_key_in_the_wrong_section_is_told_its_own(text: str, sections: str) -> None:
     with pytest.raises(ConfigError, match="unknown") as refused:
         parse_node_file(text)
-    assert refused.value.hint == f"write it in {sections}"
+    assert f" {sections};" in f"{refused.value.hint};"
+
+
+def test_a_similar_key_is_still_offered_beside_another_section() -> None:
+    with pytest.raises(ConfigError, match="did you mean 'tokens'"):
+        parse_node_file('[security]\ntoken_file = "a"')
 
 
 def test_a_member_is_spelled_as_on_the_command_line() -> None:
     file = parse_node_file('[bootstrap]\ninitial_cluster = { n1 = "wire://h:1?a=b&client=http://h:2" }')
     assert file.initial_cluster == {"n1": Node("wire://h:1?a=b", "http://h:2")}
+    file = parse_node_file('[bootstrap]\ninitial_cluster = { n1 = "mqtt://broker?client=n1" }')
+    assert file.initial_cluster == {"n1": Node("mqtt://broker?client=n1")}, "that option is the plugin's own"

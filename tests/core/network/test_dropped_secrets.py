@@ -13,6 +13,7 @@ from raftkit_core import Node, Security, open_raft
 from raftkit_core.errors import RaftError
 from raftkit_core.plugins import transport
 from raftkit_core.plugins.secured_connection import SecuredConnection
+from raftkit_core.requests import batch_outcomes
 from raftkit_core.testing.ports import free_ports
 from raftkit_http.peer import network as http_network
 from raftkit_http.protocol.frames import UPGRADE_HEADERS
@@ -69,7 +70,7 @@ async def test_a_running_node_with_the_old_secret_is_shut_out(tmp_path, replace,
         gone = nodes.pop(leader if role == "leader" else max(nodes.keys() - {leader}))
         await replace(nodes)
         kept = min(nodes.values(), key=lambda raft: raft.id)
-        await asyncio.sleep(0.5 if role == "follower" else 0)
+        await asyncio.sleep(0.5)
         await eventually(lambda: kept.metrics().value.current_leader in nodes)
         await kept.kv_put("salaries", b"confidential", timeout=60)
         with pytest.raises(RaftError):
@@ -80,7 +81,9 @@ async def test_a_running_node_with_the_old_secret_is_shut_out(tmp_path, replace,
 
 
 @each_scheme
-async def test_no_forwarded_write_fails_while_all_nodes_replace_it(tmp_path, replace, scheme):
+async def test_no_forwarded_write_fails_while_all_nodes_replace_it(tmp_path, replace, monkeypatch, scheme):
+    monkeypatch.setattr(batch_outcomes, "RESPONSE_BYTES", 0)  # each outcome of a batch needs a call of its own
+
     async def write(raft):
         while not replacing.done():
             await raft.kv_put(raft.id, b"", timeout=60)

@@ -48,11 +48,11 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def with_client_split(node: Node) -> Node:
     """Move the option ``client`` of an address such as ``tcp://h:1?client=http://h:2`` to ``node.client``, unless that
-    is given. Other options stay with the peer address."""
+    is given. Other options stay with the peer address, and so does a ``client`` that is not a URL."""
     address, _, query = node.peer.partition("?")
     options = query.split("&")
     clients = [each.removeprefix("client=") for each in options if each.startswith("client=")]
-    if not clients:
+    if not clients or "://" not in clients[0]:
         return node
     others = "&".join(each for each in options if each and not each.startswith("client="))
     return msgspec.structs.replace(

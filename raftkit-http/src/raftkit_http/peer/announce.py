@@ -92,7 +92,7 @@ class AnnouncementReceiver:
             raise AccessDenied(f"the certificate is that of {named}, not of {quoted(announcement.node_id)}")
         service = self._find_service(request.match_info["group"])
         if service is None:
-            raise Unreachable(f"group {quoted(request.match_info['group'])} is not served here")
+            raise Unreachable(f"group {quoted(request.match_info['group'])} is not served here", reason="no_group")
         response = await self._answer(service, announcement)
         if announcement.intent != "probe" or response.refusal is not None:
             outcome = "received" if response.refusal is None else f"refused: {response.refusal}"
