@@ -20,7 +20,7 @@ SLOW = (1.0, 1.0)
 
 @asynccontextmanager
 async def led_by_n1(nodes=3, priority=1):
-    async with Simulation(seed=1, nodes=nodes, config=Config()) as sim:
+    async with Simulation(seed=1, nodes=nodes, config=Config(heartbeat_interval_ms=250)) as sim:
         for node in sim.ids:
             sim.disk(node).at_once = 0.0
             sim.disk(node).latency = FAST

@@ -145,18 +145,23 @@ def falsifications_of_topics(history):
 
 
 @pytest.mark.slow
-def test_short_runs(monkeypatch):
-    frames, send = [], DirectLink.send
-    monkeypatch.setattr(DirectLink, "send", lambda link, frame: frames.append(frame) or send(link, frame))
-    monkeypatch.delattr(WebSocketLink, "__init__")  # so that a fallback fails the run
+@pytest.mark.thorough
+def test_a_run_depends_only_on_its_seed():
     # Another process has other hashes of strings, and other addresses of objects.
     program = (
         "from suites.client_simulation.test_short_runs import *; print(short_run(4).digest(), shop_run().digest())"
     )
     environment = os.environ | {"PYTHONHASHSEED": "1", "PYTHONPATH": "support"}
     repeated = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[2], env=environment)
+    assert [short_run(4).digest(), shop_run().digest()] == repeated.decode().split()
+
+
+@pytest.mark.slow
+def test_short_runs(monkeypatch):
+    frames, send = [], DirectLink.send
+    monkeypatch.setattr(DirectLink, "send", lambda link, frame: frames.append(frame) or send(link, frame))
+    monkeypatch.delattr(WebSocketLink, "__init__")  # so that a fallback fails the run
     keys, workshop, shop = short_run(4), short_run(5), shop_run()
-    assert [keys.digest(), shop.digest()] == repeated.decode().split()
     assert keys.digest() != workshop.digest()
     assert keys.balanced
     assert keys.forgotten_connections + workshop.forgotten_connections
