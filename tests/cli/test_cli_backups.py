@@ -196,6 +196,7 @@ def test_keep_removes_what_killed_runs_left_even_if_it_fails_but_spares_a_runnin
 
 
 @pytest.mark.parametrize("fault", ["no leader", "a leader without quorum", "a named node that lags"])
+@pytest.mark.thorough(unless="no leader")
 def test_nothing_is_saved_that_may_lack_writes_unless_stale_is_given(raftkit, served, fault):
     words = ["--timeout", "300ms", "snapshot", "save", "backups"]
     if fault == "no leader":

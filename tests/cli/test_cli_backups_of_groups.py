@@ -56,6 +56,7 @@ def test_the_group_default_is_saved_but_is_not_enough(serve, save):
     save("--group default")
 
 
+@pytest.mark.thorough
 def test_the_groups_of_other_hosts_count(serve, save, urls):
     first, _ = [serve.stack.enter_context(opening(Path(), urls, "default", node)) for node in ("n1", "n2")]
     first.kv_put("k", b"v", timeout=30)
@@ -64,6 +65,7 @@ def test_the_groups_of_other_hosts_count(serve, save, urls):
     assert "and not audit" in save(code=2)
 
 
+@pytest.mark.thorough
 def test_all_groups_are_those_of_the_folder_too(serve, save):
     *_, gone = serve("default"), serve("east"), serve("a-1/b")
     save("--all-groups")

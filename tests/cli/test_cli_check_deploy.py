@@ -79,6 +79,7 @@ def kiosk(tmp_path, monkeypatch):
     del sys.modules["kiosk"]
 
 
+@pytest.mark.thorough
 def test_each_verdict_has_its_exit_status_and_its_reason(raftkit, serving, kiosk):
     with serving(kiosk.Running) as url, SyncClient([url]) as client:
         kiosk.Running(client).add().result()
@@ -108,6 +109,7 @@ def test_each_verdict_has_its_exit_status_and_its_reason(raftkit, serving, kiosk
         ("Running", "", 0, "The version of Python on n1 is unknown."),
     ],
 )
+@pytest.mark.thorough
 def test_the_versions_of_python_are_compared(raftkit, serving, kiosk, monkeypatch, name, python, status, text):
     monkeypatch.setattr("raftkit_core.services.status.PYTHON", python)
     with serving(getattr(kiosk, name)) as url:
@@ -116,6 +118,7 @@ def test_the_versions_of_python_are_compared(raftkit, serving, kiosk, monkeypatc
     assert text in " ".join((done.stdout + done.stderr).split())
 
 
+@pytest.mark.thorough
 def test_the_hint_fits_the_state_of_the_cluster(raftkit, serving, kiosk):
     def refusal(name):
         done = raftkit("--timeout", "30s", "check", "deploy", name, endpoint=url)
@@ -151,6 +154,7 @@ def test_a_failed_import_is_no_verdict(raftkit, tmp_path, monkeypatch, name, sou
     assert (done.exit_code, hint in done.stderr) == (status, True)
 
 
+@pytest.mark.thorough
 def test_a_backup_is_restored_although_the_import_computes_another_value(raftkit, serving, kiosk):
     with serving(kiosk.Salted) as url, SyncClient([url]) as client:
         kiosk.Salted(client).add().result()
@@ -167,6 +171,7 @@ def test_a_backup_is_restored_although_the_import_computes_another_value(raftkit
 @pytest.mark.parametrize(
     ("file", "place"), [("stand.py", "."), ("wares.py", "."), ("src/stand/__init__.py", "."), ("src/stand.py", "docs")]
 )
+@pytest.mark.thorough(unless=r"src/stand\.py-docs")
 def test_an_installed_release_is_not_checked_in_place_of_the_project(raftkit, tmp_path, monkeypatch, file, place):
     def check():
         done = raftkit("check", "deploy", "stand:Running", "--from", "saved")
@@ -190,6 +195,7 @@ def test_an_installed_release_is_not_checked_in_place_of_the_project(raftkit, tm
     assert (done.exit_code, f"differs from {own}" in done.stderr) == (2, True)
 
 
+@pytest.mark.thorough
 def test_a_stale_field_is_a_warning(raftkit, serving, kiosk):
     with serving(kiosk.Shipping) as url, SyncClient([url]) as client:
         kiosk.Shipping(client).order(70).result()

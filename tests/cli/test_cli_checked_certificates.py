@@ -59,6 +59,7 @@ def files():
         ({"excluded": [x509.DNSName("localhost")]}, "10.0.0.1", ["n1", "10.0.0.1", "127.0.0.1", "::1"]),
     ],
 )
+@pytest.mark.thorough(unless=r"constraints0-n1\.example\.com-names0")
 def test_only_the_default_names_that_the_ca_forbids_are_omitted(raftkit, constraints, host, names):
     write_ca(**constraints)
     raftkit.json("node", "init", f"n1={host}", endpoint=None)
@@ -92,6 +93,7 @@ def test_a_renewal_by_a_narrower_ca_drops_default_names_but_no_host(raftkit):
         ({"is_ca": False}, "10.0.0.2", "does not trust it"),
     ],
 )
+@pytest.mark.thorough(keep_one_in=2)
 def test_nothing_is_written_if_the_nodes_would_refuse_one_certificate(raftkit, ca, host, cause):
     write_ca(**ca)
     before = files()

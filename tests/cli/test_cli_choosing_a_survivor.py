@@ -94,6 +94,7 @@ def test_a_node_with_a_wrong_state_is_passed_over(raftkit: Any, cluster: Any) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("machine", "purges"), [("kv", False), ("kv", True), ("sqlite-kv:kv.db", True)])
+@pytest.mark.thorough(unless="kv-False")
 def test_a_stopped_node_with_a_wrong_state_is_passed_over(
     raftkit: Any, cluster: Any, keeper: Any, machine: str, purges: bool
 ) -> None:

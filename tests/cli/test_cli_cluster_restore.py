@@ -40,6 +40,7 @@ def urls_of(adapters):
     return lambda node_id: {"storage": adapters.storage(node_id), "state_machine": adapters.machine(node_id)}
 
 
+@pytest.mark.thorough
 async def test_it_plans_saves_restores_and_can_be_undone(raftkit, tmp_path):
     async with on_ports(tmp_path) as cluster:
         at, own = await save_and_write_on(raftkit, cluster), (await cluster.rafts["n1"].status()).cluster_id
@@ -59,6 +60,7 @@ async def test_it_plans_saves_restores_and_can_be_undone(raftkit, tmp_path):
         assert (await has_later_write(cluster), undone["saved"], len(os.listdir())) == (True, None, 3)
 
 
+@pytest.mark.thorough
 async def test_the_saved_file_has_every_write_that_is_replaced(raftkit, tmp_path):
     async with on_ports(tmp_path) as cluster:
         at, leader, acknowledged = await save_and_write_on(raftkit, cluster), await cluster.leader(), set()
@@ -74,6 +76,7 @@ async def test_the_saved_file_has_every_write_that_is_replaced(raftkit, tmp_path
         assert (bool(saved), acknowledged - kept - saved) == (True, set())
 
 
+@pytest.mark.thorough
 async def test_it_reads_gzip_from_standard_input_and_names_both_clusters(raftkit, tmp_path_factory):
     async with on_ports(tmp_path_factory.mktemp("a"), 1) as lost, on_ports(tmp_path_factory.mktemp("b"), 1) as new:
         await save_and_write_on(raftkit, lost)
@@ -93,6 +96,7 @@ async def test_it_reads_gzip_from_standard_input_and_names_both_clusters(raftkit
         await new.has_all_keys("n1")
 
 
+@pytest.mark.thorough
 async def test_nothing_is_restored_if_the_present_state_cannot_be_saved(raftkit, tmp_path, monkeypatch):
     async with on_ports(tmp_path, 1) as cluster:
         at, file = await save_and_write_on(raftkit, cluster), Path.cwd() / "old.snapshot"
@@ -106,6 +110,7 @@ async def test_nothing_is_restored_if_the_present_state_cannot_be_saved(raftkit,
 
 
 @every_adapter
+@pytest.mark.thorough(keep_one_in=5)
 async def test_every_adapter_has_the_backup_also_after_a_restart(raftkit, tmp_path, adapters):
     async with on_ports(tmp_path, urls=urls_of(adapters)) as cluster:
         at = await save_and_write_on(raftkit, cluster)
@@ -120,6 +125,7 @@ async def test_every_adapter_has_the_backup_also_after_a_restart(raftkit, tmp_pa
 
 @on(*(f"{server}+redis-kv" for server in SERVERS), without_scaffolds="it is about maxmemory")
 @pytest.mark.parametrize(("keys", "size", "leased"), [(5000, 10, False), (5000, 10, True), (100, 70_000, False)])
+@pytest.mark.thorough
 async def test_redis_needs_room_for_both_states(raftkit, tmp_path, adapters, keys, size, leased):
     """The least room that the check accepts is enough, and not several times too much."""
     async with on_ports(tmp_path, 2, urls=lambda each: {"state_machine": adapters.machine(each)}) as cluster:
@@ -144,6 +150,7 @@ async def test_redis_needs_room_for_both_states(raftkit, tmp_path, adapters, key
             await cluster.has_all_keys(node_id)
 
 
+@pytest.mark.thorough
 async def test_it_concerns_one_group_and_both_clients_have_it(raftkit, tmp_path):
     urls = free_urls(1)
     async with AsyncExitStack() as stack:

@@ -106,6 +106,7 @@ def refusal(run, words):
     return " ".join(done.stderr.split())
 
 
+@pytest.mark.thorough
 def test_a_record_or_a_field_comes_back_from_a_backup_as_it_was(run, tmp_path):
     before = run("call", "ann").stdout, state(run, "get invoices")
     run("snapshot", "save", file := str(tmp_path / "saved"))

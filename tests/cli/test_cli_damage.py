@@ -40,6 +40,7 @@ async def get(url, token=None):
         return response.status, await response.text()
 
 
+@pytest.mark.thorough
 async def test_create_replaces_a_current_snapshot_that_is_damaged(raftkit, tmp_path):
     async with on_ports(tmp_path, 1) as cluster:
         raft, file = cluster.rafts["n1"], cluster.folder("n1") / "snapshots/current.snapshot"
@@ -57,7 +58,7 @@ async def test_create_replaces_a_current_snapshot_that_is_damaged(raftkit, tmp_p
     ("count", "urls", "is_current"),
     [(1, {}, False), (1, {}, True), (1, SQLITE, False), (1, DURABLE, False), (3, {}, False), (3, DURABLE, True)],
 )
-@pytest.mark.thorough(only="^3-")
+@pytest.mark.thorough(unless="^1-urls2-False$")
 async def test_a_node_without_a_folder_gives_a_backup_with_every_key(raftkit, tmp_path, count, urls, is_current):
     async with on_ports(tmp_path, count, urls=lambda node_id: urls) as cluster:
         raft = await cluster.leader()
@@ -96,6 +97,7 @@ async def test_a_node_without_a_folder_gives_a_backup_with_every_key(raftkit, tm
 
 
 @pytest.mark.parametrize("fault", ["damage", "lost log"])
+@pytest.mark.thorough
 async def test_every_view_shows_it_and_only_admins_see_paths(raftkit, tmp_path, fault):
     root = tmp_path / "secret-folder"
     root.mkdir()

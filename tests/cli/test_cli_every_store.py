@@ -147,7 +147,7 @@ async def verdict_after_a_start(cluster):
 @every_adapter
 @pytest.mark.parametrize("harm", ["all_gone", "first_part_gone", "last_part_gone", "older_copy", "changed_value"])
 @pytest.mark.parametrize("state", ["running", "stopped"])
-@pytest.mark.thorough(unless="running-(all_gone-redis|older_copy-.*kv)|stopped-last_part_gone-.*redis-kv")
+@pytest.mark.thorough(unless=r"^running-all_gone-.*$")
 async def test_a_loss_gives_no_wrong_answer_and_is_healed(raftkit, tmp_path, adapters, harm, state):
     if reason := NOT_NOTICED.get((adapters.machine(), harm)):
         pytest.skip(f"not applicable to the scaffold: {reason}")
@@ -156,7 +156,7 @@ async def test_a_loss_gives_no_wrong_answer_and_is_healed(raftkit, tmp_path, ada
 
 @on("sqlite", "sqlite+sqlite-kv", without_scaffolds="they lack this check, as damage.md says")
 @pytest.mark.parametrize("state", ["running", "killed"])
-@pytest.mark.thorough(unless="running-sqlite$|killed-.*kv")
+@pytest.mark.thorough
 async def test_an_older_database_under_a_newer_wal_is_noticed_and_healed(raftkit, tmp_path, adapters, state):
     assert await suffer(raftkit, tmp_path, adapters, "older_database", state) != "healthy"
 

@@ -89,6 +89,7 @@ def damage(name):
 
 @both
 @pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
+@pytest.mark.thorough(unless="stopped-segments")
 def test_commands_that_inspect_change_no_file_and_report_a_torn_write(raftkit, adapters, is_killed, caplog):
     index = asyncio.run(fill(adapters))
     if is_killed:
@@ -204,7 +205,7 @@ async def test_no_command_for_stopped_nodes_disturbs_a_running_one(raftkit, adap
 
 @every_storage
 @pytest.mark.parametrize("other", STORAGES)
-@pytest.mark.thorough(unless="segments")
+@pytest.mark.thorough(unless="^segments-segments$")
 def test_a_log_moves_to_another_storage_and_back(raftkit, adapters, make_adapters, other):
     def move(source, target):
         before = raftkit.json("storage", "verify", *place, "--storage", source)["data"]
@@ -247,7 +248,7 @@ async def purge_beyond_the_snapshot(adapters):
 
 @every_adapter
 @pytest.mark.parametrize("way", ["restore and recover", "migrate"])
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough(unless="^migrate-sqlite$")
 def test_a_node_goes_on_in_another_folder_with_other_servers(raftkit, adapters, make_adapters, request, way):
     asyncio.run(fill(adapters))
     asyncio.run(purge_beyond_the_snapshot(adapters))
@@ -266,6 +267,7 @@ def test_a_node_goes_on_in_another_folder_with_other_servers(raftkit, adapters, 
 
 
 @every_durable_machine
+@pytest.mark.thorough(unless=r"sqlite\+sqlite-kv")
 def test_a_named_group_is_recovered_with_its_machine_beside_another_group(raftkit, adapters):
     async def write(group, key):
         options = adapters.options() | {"data_dir": group, "network": "memory:folders", "config": CONFIG}

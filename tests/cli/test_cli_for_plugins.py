@@ -90,6 +90,7 @@ def test_the_help_lists_a_plugins_subcommand_and_survives_broken_settings(raftki
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_help_finds_an_installed_plugin(tmp_path):
     info = tmp_path / "shout-1.dist-info"
     info.mkdir()

@@ -52,6 +52,7 @@ def library_texts():
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_library_names_a_flag_only_within_a_whole_command_and_no_local_cluster():
     found = [
         (file, clause)

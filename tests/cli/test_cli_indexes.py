@@ -50,6 +50,7 @@ def assert_shows_the_indexes(done):
     assert [done.stderr.count(each) for each in EXAMPLES] == [1, 1]
 
 
+@pytest.mark.thorough
 def test_state_and_health_show_the_faults_until_they_are_corrected(raftkit, serving, club):
     with serving(club.Indexed) as url:
         run = partial(raftkit, "--timeout", "30s", endpoint=url)
@@ -66,6 +67,7 @@ def test_state_and_health_show_the_faults_until_they_are_corrected(raftkit, serv
 
 
 @pytest.mark.parametrize(("old", "new", "status"), [("Running", "Indexed", 0), ("Everywhere", "Switching", 12)])
+@pytest.mark.thorough
 def test_check_deploy_builds_the_new_indexes(old, new, status, raftkit, serving, club):
     with serving(getattr(club, old)) as url:
         raftkit("--timeout", "30s", "call", "leave", "id=9", endpoint=url)

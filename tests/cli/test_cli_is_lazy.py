@@ -29,16 +29,19 @@ def _imported(*arguments: str) -> set[str]:
 
 
 @pytest.mark.parametrize("arguments", [("--help",), ("-h",), ("--version",), ("nosuchoption", "--help")])
+@pytest.mark.thorough(unless="arguments1")
 def test_the_top_level_help_imports_no_heavy_module(arguments: tuple[str, ...]) -> None:
     unwanted = HEAVY if arguments[0] != "nosuchoption" else {"aiohttp", "redis", "aiosqlite", "rich"}
     assert not _imported(*arguments) & unwanted
 
 
+@pytest.mark.thorough
 def test_the_help_of_a_subcommand_imports_no_driver() -> None:
     imported = _imported("kv", "put", "--help")
     assert not imported & {"aiohttp", "redis", "aiosqlite", "rich", "raftkit_core.offline.store"}
 
 
+@pytest.mark.thorough
 def test_reading_a_key_imports_only_a_client(serving: Any) -> None:
     with serving() as url:
         imported = _imported("-e", url, "kv", "get", "absent")

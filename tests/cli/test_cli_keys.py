@@ -101,6 +101,7 @@ def test_a_pipe_gets_each_key_unchanged_or_none(run) -> None:
     assert (refused.exit_code, refused.stdout, "--json" in refused.stderr) == (2, "", True)
 
 
+@pytest.mark.thorough
 def test_too_many_keys_for_one_step_are_deleted_in_batches(run) -> None:
     count = MAX_KEYS_AT_ONCE + 1
     fill(run, "other", *(f"k/{number:05}" for number in range(count)))
@@ -254,6 +255,7 @@ def test_keys_are_read_at_an_earlier_revision(run) -> None:
 
 
 @pytest.mark.parametrize("refusal", [None, errors.Compacted("too old"), errors.LevelTooLow("an older node")])
+@pytest.mark.thorough(unless="refusal2")
 def test_an_export_is_of_one_revision_unless_it_is_stale(run, monkeypatch: pytest.MonkeyPatch, refusal) -> None:
     read_range = key_ranges.read_range
 
@@ -325,6 +327,7 @@ def test_a_list_of_several_revisions_names_the_first(run, monkeypatch: pytest.Mo
 
 @settings(max_examples=15)
 @given(st.dictionaries(st.text(min_size=1), st.binary(), max_size=5), st.sampled_from([None, 2]), st.integers(20, 60))
+@pytest.mark.thorough
 def test_both_formats_are_read_whatever_the_chunks_are(keys: dict[str, bytes], indent: int | None, chunk: int) -> None:
     kvs = [
         {"key": base64.b64encode(k.encode()).decode(), "value": base64.b64encode(v).decode()} for k, v in keys.items()

@@ -52,6 +52,7 @@ def test_a_command_is_ended_before_the_lock_can_be_lost(raftkit: Any) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
+@pytest.mark.thorough
 async def test_the_children_of_the_command_end_before_the_lock_is_free(tmp_path: Path, number: signal.Signals) -> None:
     (url,) = free_urls(1)
     (tmp_path / "child").write_text("trap 'sleep 0.2; : >cleaned; exit' TERM; echo runs; while :; do sleep 0.1; done")
@@ -79,6 +80,7 @@ def test_only_list_needs_no_command(raftkit: Any) -> None:
     assert raftkit.cluster.calls[-1] == ("lock", ("list", None))
 
 
+@pytest.mark.thorough
 async def test_list_shows_who_holds_what() -> None:
     (url,) = free_urls(1)
 

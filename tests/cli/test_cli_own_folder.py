@@ -40,7 +40,7 @@ def on_n1(cluster, *words):
     return *words, "-c", cluster.file("n1")
 
 
-@pytest.mark.thorough(only="disk")
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("machine", "link", "kept"),
     [
@@ -60,6 +60,7 @@ async def test_a_rejoin_moves_the_whole_folder(raftkit, tmp_path, machine, link,
         assert (await cluster.start("n1")).is_pristine
 
 
+@pytest.mark.thorough
 async def test_a_log_in_that_folder_goes_with_it(raftkit, tmp_path):
     def urls(node_id):
         log = tmp_path / f"disk-{node_id}/notes/log"
@@ -74,6 +75,7 @@ async def test_a_log_in_that_folder_goes_with_it(raftkit, tmp_path):
         assert contents(tmp_path / "disk-n1/damaged-1/notes") == before
 
 
+@pytest.mark.thorough
 async def test_an_automatic_rejoin_moves_the_whole_folder(tmp_path):
     async with OnPorts(tmp_path, 3, "join", lambda node_id: {"state_machine": URL}) as cluster:
         for node_id in cluster.ids:
@@ -132,6 +134,7 @@ async def test_verify_does_not_advise_to_move_a_folder_that_has_the_log(raftkit,
 
 
 @pytest.mark.parametrize(("error", "code"), [(Exception("Corruption"), 10), (NotImplementedError(), 0), (None, 0)])
+@pytest.mark.thorough(unless="None-0")
 async def test_verify_fails_if_the_digest_does_but_needs_none(raftkit, tmp_path, monkeypatch, error, code):
     def digest(self):
         if error is not None:
@@ -164,6 +167,7 @@ async def test_verify_accepts_a_digest_that_would_write(raftkit, tmp_path, monke
         (*[StorageError("its own cause")] * 2, 10),
     ],
 )
+@pytest.mark.thorough(keep_one_in=4)
 async def test_verify_takes_no_transient_error_for_damage(raftkit, tmp_path, monkeypatch, caplog, error, cause, code):
     def digest(self):
         raise error from cause
@@ -174,6 +178,7 @@ async def test_verify_takes_no_transient_error_for_damage(raftkit, tmp_path, mon
         assert ("are not checked" in caplog.text) == (code == 0)
 
 
+@pytest.mark.thorough
 async def test_verify_shows_its_progress_in_the_state(raftkit, tmp_path, monkeypatch):
     async with with_a_note(tmp_path) as cluster:
         monkeypatch.setattr(offline, "TELL_EVERY_S", 0)
@@ -198,6 +203,7 @@ def migration(cluster, source, target):
     return on_n1(cluster, "storage", "migrate", "--from", source, "--to", target, "--yes")
 
 
+@pytest.mark.thorough
 async def test_a_migration_into_the_folder_of_another_store_is_refused(raftkit, tmp_path):
     async with with_a_note(tmp_path) as cluster:
         before = contents(tmp_path / "n1")
@@ -216,6 +222,7 @@ async def test_a_migration_into_the_folder_of_another_store_is_refused(raftkit, 
         await command(raftkit, *migration(cluster, "sqlite:raft.db", "sqlite:log/raft.db"), code=2)
 
 
+@pytest.mark.thorough
 async def test_stores_may_lie_side_by_side(raftkit, tmp_path):
     urls = ["segments:.", "sqlite:state/a.db", "sqlite:state/b.db", "segments:log", "segments:log2", "sqlite:c.db"]
     async with with_a_note(tmp_path, storage=urls[0]) as cluster:

@@ -60,6 +60,7 @@ def test_the_environment_traces_any_subcommand_on_standard_error(raftkit: Any, m
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_check_of_a_correct_adapter_prints_a_one_line_verdict(raftkit: Any) -> None:
     result = raftkit("plugins", "check", "sqlite:n1.db", "-k", "test_l5")
     assert result.exit_code == 0
@@ -68,6 +69,7 @@ def test_check_of_a_correct_adapter_prints_a_one_line_verdict(raftkit: Any) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_check_of_a_wrong_adapter_exits_5_and_quotes_the_clause(
     raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +122,7 @@ def test_check_gives_every_adapter_its_own_location(raftkit: Any, target: str, c
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_killed_process_writes_to_the_location_that_the_case_reads(raftkit: Any) -> None:
     (check,) = raftkit.json("plugins", "check", "sqlite:{case}.db", "-k", "survives_kill_9")["data"]["checks"]
     assert check["summary"] == "1 passed"

@@ -81,6 +81,7 @@ def test_the_sweep_finds_arguments_and_ignores_prose():
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_every_field_of_a_suggested_command_is_quoted():
     sources = {path: path.read_text(encoding="utf-8") for path in ROOT.glob("raftkit-*/src/**/*.py")}
     found = [

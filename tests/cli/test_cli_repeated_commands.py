@@ -51,6 +51,7 @@ async def test_member_rejoin_goes_on_after_it_has_removed_the_member(raftkit, tm
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_node_init_finishes_after_an_interruption_at_any_rename(raftkit, monkeypatch):
     rename = os.replace
     for step in itertools.count():

@@ -106,6 +106,7 @@ def files_of_root(folder):
 
 @as_root
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_what_root_writes_belongs_to_the_owner_of_the_folder(raftkit, backups):
     Path("home").mkdir()
     Path("home/raftkit.toml").write_text('[node]\nid = "n1"\ndata_dir = "data"\n[storage]\nurl = "sqlite:raft.db"\n')

@@ -40,6 +40,7 @@ async def test_status_has_the_settings_and_doctor_names_those_that_differ(raftki
         assert "on n1 n2, 7 on n3" in found
 
 
+@pytest.mark.thorough
 def test_every_line_is_json_and_a_reload_names_the_edits(tmp_path, monkeypatch):
     def lines(name):
         return [json.loads(line) for line in (tmp_path / name).read_text().split("\n")[:-1]]

@@ -36,6 +36,7 @@ async def move_away_and_start(raftkit, cluster):
     await cluster.has_all_keys("n1")
 
 
+@pytest.mark.thorough
 async def test_a_deleted_database_is_saved_and_rebuilt_even_after_a_kill(raftkit, tmp_path):
     async with sole_node(tmp_path) as cluster:
         (tmp_path / "n1/kv.db").unlink()
@@ -54,6 +55,7 @@ async def test_a_deleted_database_is_saved_and_rebuilt_even_after_a_kill(raftkit
         await move_away_and_start(raftkit, cluster)
 
 
+@pytest.mark.thorough
 async def test_a_damaged_row_is_found_and_rebuilt(raftkit, tmp_path):
     async with sole_node(tmp_path) as cluster:
         await cluster.stop("n1")

@@ -57,6 +57,7 @@ def test_a_record_is_put_back_from_a_backup(run, tmp_path):
     assert (deleted["method"], deleted["changes"]) == ("<correction>", [{"op": "delete", "path": ["bookings", 2]}])
 
 
+@pytest.mark.thorough
 def test_a_cluster_and_its_backup_show_the_same(run, tmp_path):
     file = tmp_path / "saved"
     for _ in range(10):
@@ -84,6 +85,7 @@ def test_a_cluster_and_its_backup_show_the_same(run, tmp_path):
     assert (damaged.stdout, "STORAGE_CORRUPT" in damaged.stderr) == ("", True)
 
 
+@pytest.mark.thorough
 def test_a_backup_finds_keys_as_the_cluster_does(run, tmp_path):
     paths = ("pairs", '[1, "a"]'), ("stock", "1.50"), ("stock", "1.5")
     for value, path in enumerate(paths):
@@ -149,6 +151,7 @@ def test_blocking_readers_and_a_nodes_backup_have_the_same_changes(raftkit, tmp_
     assert lines(raftkit("state", "changes", "--from", file, "--after", live[0]["cursor"])) == [live[1]]
 
 
+@pytest.mark.thorough
 def test_a_backup_of_another_cluster_is_named_before_the_question(run, raftkit, serving):
     own = json.loads(run("snapshot", "save", "own", "--json").stdout)["data"]["cluster_id"]
     assert "another cluster" not in run("state", "set", "bookings", "1", "--from", "own").stderr

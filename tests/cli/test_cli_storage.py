@@ -118,6 +118,7 @@ def test_a_restored_store_of_a_durable_machine_is_recovered_before_the_machine_h
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_store_of_a_replicated_class_is_checked_copied_and_recovered(
     raftkit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,7 @@ PAGE = Path(__file__).parents[2] / "docs/operate/security.md"
 @pytest.mark.parametrize(
     ("kind", "key_id"), [("rsa:2048", "hash"), ("ed25519", "hash"), ("ed448", "hash"), ("rsa:2048", "0A:0B:0C")]
 )
+@pytest.mark.thorough
 def test_three_nodes_and_a_client_run_with_certificates_of_an_existing_ca(raftkit, kind, key_id):
     async def write():
         async with AsyncExitStack() as stack:
@@ -56,6 +57,7 @@ def test_three_nodes_and_a_client_run_with_certificates_of_an_existing_ca(raftki
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
 @pytest.mark.parametrize(("kind", "code"), [("rsa:2048", 0), ("rsa-pss", 9)])
+@pytest.mark.thorough(unless="rsa:2048-0")
 def test_an_unusual_ca_signs_or_is_refused_by_name(raftkit, kind, code):
     Path("certs").mkdir()
     making = f"openssl req -x509 -newkey {kind} -nodes -subj /CN=own -keyout certs/ca.key -out certs/ca.pem -addext"
@@ -100,6 +102,7 @@ def soon(condition):
         time.sleep(0.1)
 
 
+@pytest.mark.thorough
 def test_a_cluster_with_data_turns_on_tls_as_the_manual_says(raftkit):
     section = PAGE.read_text().partition("## Turn on TLS")[2].partition("\n##")[0]
     for command in re.findall(r"\$ raftkit (.*)", section):
@@ -139,6 +142,7 @@ def test_a_cluster_with_data_turns_on_tls_as_the_manual_says(raftkit):
             assert "raftkit certs dev ID --host" in done.stderr
 
 
+@pytest.mark.thorough
 def test_a_single_node_turns_on_tls(raftkit):
     raftkit.json("certs", "dev", "n1", endpoint=None)
     raftkit.json("token", "new", "ops", "--role", "admin", endpoint=None)

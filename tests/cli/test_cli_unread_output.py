@@ -65,6 +65,7 @@ def test_the_last_line_before_a_crash_is_written():
 
 
 @pytest.mark.parametrize("flags", [[], pytest.param(["--json"], marks=pytest.mark.process)])
+@pytest.mark.thorough
 def test_a_node_serves_counts_and_stops_while_its_output_is_not_read(raftkit, flags):
     program = (
         "from raftkit_cli.node import streams; streams.BUFFER_BYTES = streams.EXIT_SECONDS = 0;"

@@ -62,7 +62,7 @@ def has_digits(shown, place, number):
 
 @pytest.mark.parametrize("place", ALL)
 @pytest.mark.parametrize("node", ["on_leader", "on_every_node"])
-@pytest.mark.thorough(only="on_every_node")
+@pytest.mark.thorough(unless="^on_leader-in_generic$")
 def test_commands_queries_and_watches(request, node, place):
     url = request.getfixturevalue(node)
     for number in "25.10", LONG, "12.5":
@@ -91,7 +91,7 @@ def test_corrections(on_leader, place):
 
 
 @pytest.mark.parametrize("place", ALL)
-@pytest.mark.thorough(unless="plain|deque_in_record|wrapped|recursive_model|further|tagged_array")
+@pytest.mark.thorough(unless="^wrapped_root$")
 def test_the_command_line(raftkit, on_leader, place):
     for number in "25.10", LONG:
         value = ALL[place][1].replace("N", number)

@@ -253,6 +253,7 @@ def test_spaces_and_columns_are_skipped_on_request(read):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("read", ["items"], indirect=True)
+@pytest.mark.thorough
 def test_a_row_above_the_limits_is_refused_before_it_is_split(read):
     values = f"[{'0,' * ROW_VALUES_MAX}0]"
     for row_format, text, cause in [

@@ -161,6 +161,7 @@ def test_the_secret_of_a_cluster_in_place_of_a_clients_file(raftkit, secret, unu
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_file_may_have_a_hexadecimal_name(raftkit):
     assert raftkit("token", "new", "app", "--role", "read", "--out", HEXADECIMAL, endpoint=None).exit_code == 0
     assert raftkit("context", "set", "a", "--token-file", HEXADECIMAL, endpoint=URL).exit_code == 0

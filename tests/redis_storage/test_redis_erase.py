@@ -203,6 +203,7 @@ def test_the_live_state_is_known_under_another_name_of_its_host(redis_server, st
 
 @pytest.mark.parametrize("target", ["segments", "redis"])
 @pytest.mark.parametrize("folder", ["", "-elsewhere"])
+@pytest.mark.thorough(unless=r"--elsewhere-segments")
 def test_a_repeated_erase_with_flags_only_keeps_the_named_live_state(redis_server, store, target, folder) -> None:
     node = RedisNode(redis_server, store)
     node.fill()

@@ -44,6 +44,7 @@ async def write(storage: str, folder: Path, hub: str, *keys: str, machine: str =
 
 @pytest.mark.parametrize("cut", [0, 1, 2])
 @pytest.mark.parametrize("is_saved", [False, True])
+@pytest.mark.thorough(keep_one_in=3)
 def test_an_interrupted_move_ends_and_both_servers_stay_guarded(start_redis, tmp_path, monkeypatch, cut, is_saved):
     """A move saves three identities. It is cut before one of them, or before the high-water mark records it."""
     servers = start_redis(), start_redis()

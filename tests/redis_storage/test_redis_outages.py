@@ -81,7 +81,7 @@ OUTAGES = {
 
 @pytest.mark.parametrize("outage", OUTAGES)
 @pytest.mark.parametrize("call", ["write", "read", "start"])
-@pytest.mark.thorough(unless="write|silent 4, down 2|start-(down 6|hanging|silent 34)")
+@pytest.mark.thorough(unless=r"-start-silent 34$")
 def test_one_rule_says_when_a_call_gives_up(run, store, call, outage):
     fails_at = 0 if call == "start" and outage.startswith(("down", "hanging")) else OUTAGES[outage]
 
@@ -178,6 +178,7 @@ def random_outage(random):
 
 
 @pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.thorough(unless=r"-1")
 def test_a_node_makes_each_write_once_through_pauses_restarts_and_delays(run, tmp_path, seed):
     random = Random(seed)
     place = f"127.0.0.1:{PORT}"

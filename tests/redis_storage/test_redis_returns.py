@@ -111,7 +111,7 @@ async def after_some_looks(volumes):
 @pytest.mark.parametrize("stores", ["log", "kv", "log kv"])
 @pytest.mark.parametrize(("count", "leader"), [(1, "n1"), (3, "n1"), (3, "n2")])
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough(unless=r"-busy-1-n1-kv$")
 async def test_a_node_serves_again_when_all_its_data_is_back(volumes, tmp_path, stores, count, leader, is_busy):
     counted = []
     failures = []
@@ -166,6 +166,7 @@ async def test_an_older_copy_keeps_a_node_out_until_the_newest_is_back(volumes, 
         await serves_again(cluster)
 
 
+@pytest.mark.thorough
 async def test_a_copy_that_lacks_only_a_vote_gives_no_vote_and_no_acknowledgement(volumes, tmp_path):
     async with nodes(tmp_path, volumes, count=3, leader="n2") as cluster:
         raft = cluster.rafts["n1"]

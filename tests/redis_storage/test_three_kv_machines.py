@@ -71,6 +71,7 @@ async def test_a_batch_does_not_hold_all_the_large_values_that_it_replaces(store
             assert await machine.digest() == memory.digest()
 
 
+@pytest.mark.thorough
 async def test_the_watchers_of_a_cluster_of_all_three_see_the_same_changes(store: Any, tmp_path: Path) -> None:
     hub, made = f"memory:{store.prefix}", RandomKv(7)
     members = {node_id: Node(f"{hub}/{node_id}") for node_id in ("n1", "n2", "n3")}

@@ -129,6 +129,7 @@ async def test_a_damaged_or_missing_record_is_corrupt_and_never_a_default(
 
 @pytest.mark.slow
 @pytest.mark.claim("fault-D7")
+@pytest.mark.thorough
 async def test_flipping_any_bit_of_the_file_never_changes_what_is_read(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     await fill(path, 6)

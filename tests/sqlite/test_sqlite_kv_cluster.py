@@ -55,6 +55,7 @@ async def last_index(raft: Raft) -> int:
     return index_of(await raft.ensure_linearizable(ReadPolicy.READ_INDEX))
 
 
+@pytest.mark.thorough
 async def test_three_nodes_restart_on_their_files_and_a_learner_gets_the_state_by_snapshot(tmp_path: Path) -> None:
     async with nodes(tmp_path, 3) as cluster:
         await cluster.start_all()
@@ -124,6 +125,7 @@ async def test_a_durable_machine_writes_no_snapshot_until_a_learner_needs_one(tm
         assert have_snapshot_files(tmp_path) == {leader.id, "n4"}
 
 
+@pytest.mark.thorough
 async def test_cluster_time_comes_with_a_snapshot_and_stays_when_the_node_restarts(tmp_path: Path) -> None:
     async with nodes(tmp_path) as cluster:
         await cluster.start("n1")

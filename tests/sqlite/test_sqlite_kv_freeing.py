@@ -84,6 +84,7 @@ async def has_forgotten(machine):
 
 
 @pytest.mark.parametrize("then", ["nothing", "write", "restart", "restore", "scrub"])
+@pytest.mark.thorough(unless="nothing")
 async def test_the_replaced_data_is_overwritten_in_steps(tmp_path, wal_sizes, then):
     async with filled(tmp_path) as machine:
         await restore(machine)
@@ -151,6 +152,7 @@ async def test_a_restore_that_does_not_fit_leaves_the_old_data_serving(tmp_path)
 
 @pytest.mark.parametrize("key_bytes", [8, 600, 1100])
 @pytest.mark.parametrize("sizes", [[0], [100], [1400], [2100], [4030], [4096], [4000, 100], [2100, 2000], range(9000)])
+@pytest.mark.thorough(keep_one_in=2)
 async def test_the_room_for_a_restore_is_not_underestimated(tmp_path, key_bytes, sizes):
     choose = random.Random(1).choice
     records = [record(f"{each:0{key_bytes}}", bytes(choose(sizes))) for each in range(1000)]

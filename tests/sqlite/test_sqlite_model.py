@@ -128,6 +128,7 @@ async def differs(storage: SqliteLogStorage, model: Model) -> bool:
 
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(ACTIONS)
+@pytest.mark.thorough
 async def test_the_log_matches_a_list_after_any_batches_restarts_and_cancellations(
     actions: list[tuple[str, int, int]],
 ) -> None:

@@ -281,6 +281,7 @@ def other_program(path):
 
 
 @pytest.mark.parametrize("defers", [pytest.param(False, marks=pytest.mark.thorough), True])
+@pytest.mark.thorough
 async def test_other_programs_raise_no_alarm_and_the_looks_keep_sqlite_s_locks(live, defers):
     statements = ["SELECT * FROM data_0", "VACUUM"]
     statements += [f"PRAGMA wal_checkpoint({mode})" for mode in ("PASSIVE", "RESTART", "TRUNCATE")]

@@ -181,6 +181,7 @@ async def test_a_write_ahead_log_emptied_by_another_program_is_refused_with_a_re
 
 
 @pytest.mark.claim("fault-D15")
+@pytest.mark.thorough
 async def test_the_write_ahead_log_of_another_store_is_refused(tmp_path: Path) -> None:
     """SQLite accepts the foreign write-ahead log. The checksums of its rows include their owning node, so raftkit
     detects it (fault D15)."""
@@ -208,6 +209,7 @@ async def test_the_write_ahead_log_of_another_store_is_refused(tmp_path: Path) -
         "asyncio.create_task(write(storage, LogBatch(entries=entries(1, 1, 5000)))); await asyncio.sleep(0); 1 / 0",
     ],
 )
+@pytest.mark.thorough(unless="end3")
 def test_a_program_exits_although_a_store_is_still_open(tmp_path: Path, end: str) -> None:
     body = """
         async def main():

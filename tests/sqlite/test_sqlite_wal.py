@@ -223,6 +223,7 @@ async def test_any_sectors_missing_from_the_last_transaction_leave_the_state_bef
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_old_frames_after_the_end_of_a_restarted_wal_are_not_damage(tmp_path: Path) -> None:
     live = tmp_path / "live"
     live.mkdir()

@@ -35,12 +35,13 @@ def test_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
         (161847366, "mixed"),
     ],
 )
+@pytest.mark.thorough(unless="646-mixed")
 def test_a_seed_that_once_failed_passes(seed: int, profile: str) -> None:
     assert run_seed(seed, profile).violation is None
 
 
 @pytest.mark.parametrize("profile", ENGINE_PROFILES)
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough(unless="^quiet$")
 def test_every_simulation_profile_runs_operations_without_a_violation(profile: str) -> None:
     reports = [run_seed(seed, profile, seconds=5.0) for seed in range(3)]
     assert all(report.violation is None for report in reports)

@@ -121,6 +121,7 @@ async def attempt_in_task(lock, form, injection, work):
 
 @CASES
 @pytest.mark.parametrize("way", [pytest.param("SyncClient", marks=SLOW), "SyncRaft"])
+@pytest.mark.thorough(unless="SyncRaft-with-False")
 def test_an_exception_at_any_step_of_a_thread_leaks_no_lock(node, way, form, is_taken):
     raft, url = node
 
@@ -182,6 +183,7 @@ def in_lock_code(frame):
         pytest.param("Raft", "cancel", marks=pytest.mark.virtual_time),
     ],
 )
+@pytest.mark.thorough(keep_one_in=5)
 async def test_an_exception_at_any_step_of_a_task_leaks_no_lock(node, way, how, form, is_taken):
     async with Client([node[1]]) if way == "Client" else memory_cluster(1) as opened:
         client = opened if way == "Client" else await opened.leader()

@@ -110,6 +110,7 @@ async def test_the_secret_file_is_read_again(tmp_path, monkeypatch, caplog):
         await hello(source, target)
 
 
+@pytest.mark.thorough
 async def test_groups_with_one_start_line_send_no_plain_text(tmp_path, monkeypatch):
     sent, real = bytearray(), WireConnection.send
     monkeypatch.setattr(WireConnection, "send", lambda self, message: sent.extend(message) or real(self, message))

@@ -102,7 +102,7 @@ def output_of(program, *arguments, folder):
 
 
 @on("segments", *DURABLE)
-@pytest.mark.thorough(only="kv|scaffold|sql")
+@pytest.mark.thorough
 def test_a_busy_cluster_starts_again_with_all_acknowledged_writes(adapters, tmp_path):
     # A takeover would hide a Redis store that was not released.
     stores = [url.replace("takeover=true", "takeover=false") for url in (adapters.storage(), adapters.machine())]
@@ -119,5 +119,6 @@ def test_a_busy_cluster_starts_again_with_all_acknowledged_writes(adapters, tmp_
         "raftkit_core.storage.file_snapshots:FileSnapshotStorage._publish",
     ],
 )
+@pytest.mark.thorough
 def test_the_files_are_released_after_a_thread_has_finished_its_work(method, tmp_path):
     assert output_of(HELD, method, folder=tmp_path) == ["True", "kept"]

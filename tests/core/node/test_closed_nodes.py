@@ -46,7 +46,7 @@ def lone(url, folder, **options):
     return open_raft("n1", network=url, data_dir=folder, initial_cluster={"n1": Node(url)}, **options)
 
 
-@pytest.mark.thorough(only="100")
+@pytest.mark.thorough
 @pytest.mark.parametrize("count", [3, 100])
 @pytest.mark.parametrize("is_group", [False, True], ids=["nodes", "groups"])
 async def test_no_state_thread_file_or_metric_stays(is_group, count, tmp_path):
@@ -74,6 +74,7 @@ async def test_no_state_thread_file_or_metric_stays(is_group, count, tmp_path):
 
 @pytest.mark.parametrize(("storage", "machine"), [("segments:log", "kv"), ("sqlite:raft.db", "sqlite-kv")])
 @pytest.mark.parametrize("ending", ["asyncio.run", "loop.close"])
+@pytest.mark.thorough
 def test_a_node_whose_loop_has_ended_gives_its_folder_back(ending, storage, machine, tmp_path):
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     command = [sys.executable, "-c", FORGETFUL, ending, storage, machine, url]

@@ -56,6 +56,7 @@ async def keys_in(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.claim("fault-D19")
+@pytest.mark.thorough
 async def test_one_changed_byte_in_any_file_loses_nothing_silently(tmp_path: Path) -> None:
     crashed = await crashed_folder(tmp_path)
     expected = {f"{part} {number}": b"x" * 300 for part in ("first", "second") for number in range(20)}
@@ -87,6 +88,7 @@ async def test_one_changed_byte_in_any_file_loses_nothing_silently(tmp_path: Pat
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff" * 32], ids=["empty", "no text"])
+@pytest.mark.thorough(unless="no text")
 async def test_a_node_with_a_damaged_marker_starts_on_its_store(tmp_path: Path, content: bytes) -> None:
     crashed = await crashed_folder(tmp_path)
     (crashed / BOOTSTRAP_MARKER).write_bytes(content)

@@ -48,6 +48,7 @@ def living() -> Iterator[list[int]]:
         os.kill(process, signal.SIGKILL)
 
 
+@pytest.mark.thorough
 def test_after_a_node_s_death_its_forked_child_has_neither_store_nor_port(tmp_path: Path, living: list[int]) -> None:
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
@@ -74,6 +75,7 @@ def test_after_a_node_s_death_its_forked_child_has_neither_store_nor_port(tmp_pa
     asyncio.run(start_again())
 
 
+@pytest.mark.thorough
 def test_a_forked_child_that_ends_leaves_its_parent_s_store_alone(tmp_path: Path) -> None:
     """The child's interpreter closes the inherited files at exit. SQLite's write-ahead log and the parent's claim on
     the store must survive that."""
@@ -122,6 +124,7 @@ loop.run_until_complete(go_on())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a file open")
+@pytest.mark.thorough
 def test_the_error_for_a_store_in_use_names_the_living_process(tmp_path: Path, living: list[int]) -> None:
     """A child that inherits the lock's file descriptor through ``subprocess`` keeps the store locked."""
     program = """
@@ -155,6 +158,7 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a file open")
+@pytest.mark.thorough
 def test_a_store_is_reported_as_in_use_while_other_processes_end(tmp_path: Path, monkeypatch) -> None:
     scandir = os.scandir
     ended = []

@@ -152,6 +152,7 @@ def test_advice_names_the_group_once_and_only_in_commands():
     assert advice_for("a", advice_for("a", text)) == advice_for("a", text)
 
 
+@pytest.mark.thorough
 async def test_a_closed_group_of_several_nodes_is_freed(tmp_path):
     urls = free_urls(2)
 
@@ -175,6 +176,7 @@ async def test_a_closed_group_of_several_nodes_is_freed(tmp_path):
                 gc.collect()
 
 
+@pytest.mark.thorough
 def test_blocking_nodes_share_an_address_and_close_in_any_order(tmp_path, urls):
     file = tmp_path / "west.toml"
     file.write_text(f'[node]\nid = "n1"\ngroup = "west"\ndata_dir = "west"\n[network]\nurl = "{urls[0]}"\n')
@@ -194,6 +196,7 @@ def test_blocking_nodes_share_an_address_and_close_in_any_order(tmp_path, urls):
     assert "raftkit-node" not in {thread.name for thread in set(threading.enumerate()) - before}
 
 
+@pytest.mark.thorough
 async def test_a_group_fails_the_probe_only_where_this_node_is_a_member(tmp_path, led, urls):
     async def probes():
         return [(await get(urls, "/readyz", group))[0] for group in (None, "west")]

@@ -28,6 +28,7 @@ async def clients_of_groups(url, folder):
         yield [await stack.enter_async_context(Client([url], group=group, timeout=60)) for group in GROUPS]
 
 
+@pytest.mark.thorough
 async def test_each_group_has_its_own_locks_and_keeps_its_own_state(tmp_path):
     (url,) = free_urls(1)
     async with clients_of_groups(url, tmp_path) as (north, south), north.lock("till"), south.lock("till") as held:

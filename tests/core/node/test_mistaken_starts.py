@@ -35,6 +35,7 @@ async def use(raft):
 
 
 @pytest.mark.parametrize("name", RIGHT)
+@pytest.mark.thorough(keep_one_in=5)
 async def test_a_mistake_leaves_the_folder_usable(tmp_path, name):
     for number, wrong in enumerate(each for each in mistakes(RIGHT[name]) if each is not None):
         print(name, wrong)
@@ -50,6 +51,7 @@ async def test_a_mistake_leaves_the_folder_usable(tmp_path, name):
 
 
 @pytest.mark.parametrize("policy", [SnapshotPolicy.LogsSinceLast(), SnapshotPolicy.LogBytesSinceLast()], ids=str)
+@pytest.mark.thorough
 async def test_a_snapshot_policy_is_refused_or_works(tmp_path, policy):
     for number, wrong in enumerate(mistakes(policy)):
         try:

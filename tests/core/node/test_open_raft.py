@@ -469,6 +469,7 @@ async def test_groups_of_one_node_do_not_share_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_the_limit_on_peer_connections_grows_with_the_number_of_groups(monkeypatch) -> None:
     monkeypatch.setattr(accept, "PEER_CONNECTIONS_MAX", 4)
     members = dict(zip(("n1", "n2"), map(Node, free_urls(2)), strict=True))
@@ -485,6 +486,7 @@ async def test_the_limit_on_peer_connections_grows_with_the_number_of_groups(mon
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_clients_name_the_group_where_several_share_an_address(tmp_path: Path) -> None:
     (url,) = free_urls(1)
 

@@ -202,6 +202,7 @@ class Cluster(AsyncExitStack):
     [(Echo, [None, Echo.codec], FIELDS), (JsonEcho, [JsonEcho.codec], IN_JSON_TOO)],
     ids=["msgspec", "own codec"],
 )
+@pytest.mark.thorough
 def test_every_connection_carries_every_type_unchanged(machine, codecs, fields):
     async def check(value):
         for name, (connection, raft) in connections.items():

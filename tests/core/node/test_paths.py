@@ -30,6 +30,7 @@ async def write_and_snapshot(raft):
     await raft.wait(60).metrics(lambda now: now.purged and now.purged.index >= index)
 
 
+@pytest.mark.thorough
 async def test_snapshots_that_an_older_release_has_misplaced_are_found_until_they_are_moved(tmp_path, caplog):
     folder, misplaced = tmp_path / "a%2Fb", tmp_path / "a/b/snapshots"
     async with node(folder, snapshots=f"file:{folder / 'snapshots'}") as raft:  # the URL of releases up to 0.1.17
@@ -44,6 +45,7 @@ async def test_snapshots_that_an_older_release_has_misplaced_are_found_until_the
             misplaced.rename(folder / "snapshots")
 
 
+@pytest.mark.thorough
 async def test_a_node_does_not_take_the_snapshots_of_one_whose_path_its_own_spells(tmp_path):
     async with node(tmp_path / "a/b") as raft:
         await write_and_snapshot(raft)
@@ -52,6 +54,7 @@ async def test_a_node_does_not_take_the_snapshots_of_one_whose_path_its_own_spel
 
 
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db"])
+@pytest.mark.thorough(unless=r"sqlite:raft\.db")
 async def test_relative_adapters_without_a_data_folder_stay_where_they_began(storage, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "elsewhere").mkdir()
@@ -62,6 +65,7 @@ async def test_relative_adapters_without_a_data_folder_stay_where_they_began(sto
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
+@pytest.mark.thorough
 async def test_a_relative_file_of_tokens_is_still_followed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     new_token(tmp_path / "tokens", "first", "read")

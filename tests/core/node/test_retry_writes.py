@@ -122,6 +122,7 @@ async def test_client_write_goes_on_at_the_next_leader_unless_it_has_a_condition
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("at_leader", [True, False])
+@pytest.mark.thorough(unless="True")
 async def test_write_many_keeps_its_order_beyond_the_window_of_a_session(at_leader):
     async with retrying() as (_, leader, follower):
         done = await (leader if at_leader else follower).write_many([*[Increment("n")] * 1100, "no command"])
@@ -131,6 +132,7 @@ async def test_write_many_keeps_its_order_beyond_the_window_of_a_session(at_lead
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
+@pytest.mark.thorough
 async def test_write_many_sends_nothing_after_its_timeout():
     async with retrying() as (cluster, leader, follower):
         await follower.kv_put("warm", b"")
@@ -243,6 +245,7 @@ async def test_writes_go_on_while_the_session_table_is_full(limits, caplog):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_blocking_node_survives_its_leader(tmp_path):
     async def crash_after_the_next_forwarded_write(raft):
         def crash(_result):

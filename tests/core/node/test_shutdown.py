@@ -39,6 +39,7 @@ class SlowDisk(MemoryLogStorage):
 @pytest.mark.slow
 @pytest.mark.claim("api-shutdown")
 @pytest.mark.parametrize("latency", [0.0, 0.003, 0.02])
+@pytest.mark.thorough(unless=r"0\.02")
 async def test_writes_through_other_nodes_have_definite_outcomes_when_the_leader_stops(latency: float) -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -74,6 +75,7 @@ async def test_writes_through_other_nodes_have_definite_outcomes_when_the_leader
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_node_that_learns_late_of_the_new_leader_gets_definite_outcomes() -> None:
     """It still forwards to the stopping leader, which refuses with a definite outcome."""
     async with memory_cluster(3) as cluster:

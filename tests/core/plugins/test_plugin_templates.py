@@ -132,12 +132,14 @@ def _failures(kit: type[Any], **given: Any) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_storage_keeps_the_contract_through_power_losses_and_kills(installed: Callable[[str, str], str]) -> None:
     installed("storage", "demofile")
     assert _failures(testing.LogStorageConformance, url="demofile:n1.log", python_files=True) == []
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_network_keeps_the_contract(installed: Callable[[str, str], str]) -> None:
     installed("network", "demotcp")
     assert _failures(testing.NetworkConformance, url="demotcp://127.0.0.1:0") == []
@@ -164,6 +166,7 @@ def test_the_network_refuses_a_public_address_unless_insecure_is_set(installed: 
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_node_joins_over_the_network_and_its_metrics_name_the_version_of_each_plugin(installed, tmp_path):
     """All three scaffolds together, with a client API beside the transport."""
     for kind, name in ("storage", "demofile"), ("network", "demotcp"), ("state-machine", "demobank"):
@@ -188,6 +191,7 @@ async def test_a_node_joins_over_the_network_and_its_metrics_name_the_version_of
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_check_runs_the_kit_on_everything_a_plugin_provides(installed: Callable[[str, str], str]) -> None:
     installed("storage", "demofile")
     result = CliRunner().invoke(cli, ["plugins", "check", "raftkit-demofile", "-k", "test_l3"])
@@ -196,6 +200,7 @@ def test_check_runs_the_kit_on_everything_a_plugin_provides(installed: Callable[
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_check_reports_that_it_needs_sample_commands_from_the_author(installed: Callable[[str, str], str]) -> None:
     installed("state-machine", "demobank")
     result = CliRunner().invoke(cli, ["plugins", "check", "demobank", "-k", "test_m1"])

@@ -13,6 +13,7 @@ ONE_WAY = 0.0005
 
 @pytest.mark.parametrize("has_ticks", [True, False])
 @pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.thorough(unless="3-False")
 async def test_a_follower_that_stalls_delays_a_read_by_one_tick_at_most(nodes, has_ticks):
     async with Simulation(seed=1, nodes=nodes, config=Config()) as sim:
         leader = await sim.settle()

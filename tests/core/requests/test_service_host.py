@@ -236,6 +236,7 @@ class Alarm(Replicated, name="alarm/1", run_on="leader"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("service", "step"), [(LeaseService, "_expire"), (TimerService, "_step")])
+@pytest.mark.thorough
 async def test_leases_and_timers_wait_for_events(service, step, monkeypatch):
     steps, original = [], getattr(service, step)
     monkeypatch.setattr(service, step, lambda self, argument: steps.append(self) or original(self, argument))

@@ -423,6 +423,7 @@ class Story:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough(unless="^2$")
 async def test_no_acknowledged_write_is_lost_among_crashes_skips_withdrawals_and_declarations(tmp_path, seed):
     learners = ["n4"] * (seed % 3 == 0)
     async with founded(tmp_path, learners=learners, seed=seed, durable=seed % 2) as cluster:

@@ -132,5 +132,6 @@ async def run(seed: int, seconds: float = 12.0) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.thorough(unless="^0$")
 async def test_no_acknowledged_write_is_lost_under_random_faults(seed: int) -> None:
     await run(seed, seconds=5.0)

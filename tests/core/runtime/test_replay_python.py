@@ -87,6 +87,7 @@ async def write_and_stop(cluster, write):
     await cluster.stop(*cluster.ids)
 
 
+@pytest.mark.thorough
 async def test_a_custom_machine_is_refused_and_the_hint_keeps_what_was_acknowledged(tmp_path, use_python):
     async with cluster_of(Totals, tmp_path) as cluster:
         await write_and_stop(cluster, lambda leader: leader.write(7))
@@ -152,6 +153,7 @@ async def test_keys_move_to_another_python(tmp_path, use_python):
 
 @pytest.mark.parametrize("kind", [OnEveryNode, OnLeader, Switched])
 @pytest.mark.parametrize("has_receipts", [True, False])
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_class_is_refused_only_if_nothing_else_checks_its_commands(kind, has_receipts, tmp_path, use_python):
     async def write(leader):
         await eventually(lambda: kind is OnEveryNode or leader.machine.runs_on_leader)

@@ -25,7 +25,7 @@ SMALL = {"snapshot_policy": SnapshotPolicy.LogsSinceLast(40), "max_in_snapshot_l
         ("little room", True),
     ],
 )
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough(unless="^a follower-False-kv$")
 async def test_only_a_short_absence_costs_no_snapshot(machine, case, needs_snapshot, tmp_path, monkeypatch):
     monkeypatch.setattr(space, "MEASURE_PAUSE_SECONDS", 0.01)
     if case != "other settings":

@@ -20,6 +20,7 @@ class Remote(Counter):
 
 
 @pytest.mark.raftkit_cluster(machine=Remote)
+@pytest.mark.thorough
 async def test_an_async_digest_is_of_its_index_and_raises_no_alarm(raftkit_cluster):
     sim = raftkit_cluster
     leader = sim.raft(await sim.leader())

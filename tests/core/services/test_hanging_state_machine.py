@@ -28,6 +28,7 @@ class Hanging(KvStateMachine):
 
 @pytest.mark.parametrize("timeout", [0.2, 30], ids=["many short keep-alives", "one that waits"])
 @pytest.mark.parametrize("hangs_alone", [False, True])
+@pytest.mark.thorough(unless="True-many short keep-alives")
 async def test_leases_and_sessions_outlast_the_leaders_hanging_state_machine(timeout: float, hangs_alone: bool) -> None:
     async with memory_cluster(3, machine=Hanging) as cluster:
         leader = await cluster.leader()

@@ -69,6 +69,7 @@ async def test_after_a_failed_transfer_to_a_dead_node_elections_still_work(singl
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_without_a_target_a_voter_that_answers_is_chosen() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -95,6 +96,7 @@ async def test_if_the_chosen_voter_hangs_the_next_one_is_tried() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_writes_do_not_wait_for_a_dead_voter_when_the_leader_stops() -> None:
     async with memory_cluster(5) as cluster:
         leader = await cluster.leader()

@@ -45,6 +45,7 @@ async def keeps_snapshot(raft):
     return raft.metrics().value.snapshot is not None and await raft._adapters.snapshots.current() is not None
 
 
+@pytest.mark.thorough
 async def test_it_is_deleted_after_its_download(lone, tmp_path):
     async with lone as cluster:
         raft = await with_snapshot(cluster, 1)

@@ -43,6 +43,7 @@ async def preferring(machine=Till, **priorities):
 
 
 @pytest.mark.parametrize("machine", [Till, KvStateMachine])
+@pytest.mark.thorough(unless="Till")
 async def test_the_preferred_voter_takes_over_once_it_is_stable_also_after_a_manual_transfer(machine):
     async with preferring(machine, n2=2, n3=5) as (cluster, jobs):
         for _ in range(2):
@@ -70,6 +71,7 @@ async def test_priority_zero_wins_with_the_longest_log_and_hands_over_without_be
         assert [each.leader_id for each in jobs.begun] == ["n1", "n2"]
 
 
+@pytest.mark.thorough
 async def test_the_last_old_node_of_a_deploy_leads_and_runs_the_job_even_with_priority_zero():
     async with preferring(n1=5, n3=0) as (cluster, jobs):
         await Till(cluster.raft("n1")).sell()
@@ -85,6 +87,7 @@ async def test_the_last_old_node_of_a_deploy_leads_and_runs_the_job_even_with_pr
         jobs.check("n1")
 
 
+@pytest.mark.thorough
 async def test_a_node_that_keeps_failing_as_leader_waits_longer_each_time_until_it_has_lasted():
     async with preferring(n1=2, n3=5) as (cluster, _):
         times = []
@@ -164,6 +167,7 @@ async def disturb(sim, random, priorities):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough
 async def test_after_faults_and_a_deploy_the_preferred_voter_leads_for_good_and_alone_runs_the_job(seed, caplog):
     random, jobs = Random(seed), JobLog()
     sim = Simulation(seed, 4, voters=3, machine=Till, config=CONFIG, services=[jobs.service])

@@ -43,6 +43,7 @@ def term(sim):
 
 
 @pytest.mark.parametrize(("nodes", "also_slow"), [(3, ()), (5, ("n3",))])
+@pytest.mark.thorough
 async def test_a_leader_with_a_slow_disk_transfers_to_a_fast_voter(nodes, also_slow, caplog):
     async with led_by_n1(nodes) as sim:
         for node in ("n1", *also_slow):
@@ -55,7 +56,7 @@ async def test_a_leader_with_a_slow_disk_transfers_to_a_fast_voter(nodes, also_s
 
 
 @pytest.mark.parametrize("pause", [0.5, 20])
-@pytest.mark.thorough(only="20")
+@pytest.mark.thorough
 async def test_a_preferred_node_stays_away_while_its_disk_is_slow_and_returns_afterwards(pause):
     async with led_by_n1(priority=5) as sim:
         before = term(sim)
@@ -68,6 +69,7 @@ async def test_a_preferred_node_stays_away_while_its_disk_is_slow_and_returns_af
         assert sim.leader_now() == "n1"
 
 
+@pytest.mark.thorough
 async def test_a_preferred_node_returns_in_a_cluster_without_writes():
     async with led_by_n1(priority=5) as sim:
         sim.disk("n1").latency = SLOW
@@ -79,6 +81,7 @@ async def test_a_preferred_node_returns_in_a_cluster_without_writes():
 
 
 @pytest.mark.parametrize("slow", [("n1", "n2", "n3"), ("n1", "n3")])
+@pytest.mark.thorough
 async def test_a_leader_stays_if_every_quorum_has_a_slow_disk(slow):
     async with led_by_n1() as sim:
         before = term(sim)
@@ -88,6 +91,7 @@ async def test_a_leader_stays_if_every_quorum_has_a_slow_disk(slow):
         assert term(sim) == before
 
 
+@pytest.mark.thorough
 async def test_a_few_slow_syncs_depose_nobody():
     async with led_by_n1() as sim:
         before = term(sim)
@@ -98,6 +102,7 @@ async def test_a_few_slow_syncs_depose_nobody():
         assert term(sim) == before
 
 
+@pytest.mark.thorough
 async def test_syncs_that_a_snapshot_slows_down_depose_nobody(monkeypatch):
     async with led_by_n1() as sim:
         before = term(sim)
@@ -132,6 +137,7 @@ async def test_an_hour_with_disks_that_jitter_alike_has_no_transfer(latencies):
 
 
 @pytest.mark.parametrize("busy", ["disk", "machine"])
+@pytest.mark.thorough(unless="disk")
 async def test_a_pause_of_the_process_is_not_blamed_on_its_disk_or_its_state_machine(busy, caplog):
     async with led_by_n1(priority=5) as sim:
         sim.processes["n1"].machine.apply_seconds = 0.1
@@ -147,6 +153,7 @@ async def test_a_pause_of_the_process_is_not_blamed_on_its_disk_or_its_state_mac
         assert "a pause of the process" in caplog.text
 
 
+@pytest.mark.thorough
 async def test_a_probation_grows_while_faults_repeat_and_is_forgiven_later(monkeypatch):
     monkeypatch.setattr(leader_faults, "PROBATION_SECONDS", 15)
     monkeypatch.setattr(leader_faults, "PROBATION_HALF_LIFE_SECONDS", 60)

@@ -92,6 +92,7 @@ async def test_a_voter_that_waits_for_a_snapshot_is_not_sound_from_its_start_on(
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_busy_node_that_keeps_pace_is_always_sound_also_across_a_transfer():
     seconds, storage = slow_disks()
     async with memory_cluster(3, storage=storage) as cluster:

@@ -127,6 +127,7 @@ async def test_nothing_is_refused_if_the_space_is_unknown_or_there_is_no_reserve
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_burst_between_two_measurements_does_not_overrun_the_disk_and_deletes_free_it(disks):
     disks.total = 24 * MIB
     async with memory_cluster(3, snapshots=disks.snapshots) as cluster:
@@ -207,6 +208,7 @@ async def test_a_replicated_class_marks_the_commands_allowed_on_a_full_disk(disk
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_the_quota_is_never_exceeded_and_overwriting_does_not_use_it_up():
     async with memory_cluster(3, config=Config(max_state_bytes=100_000)) as cluster:
         leader, value = await cluster.leader(), bytes(1000)

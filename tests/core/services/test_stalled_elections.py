@@ -19,6 +19,7 @@ def with_latency(sim):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.thorough(keep_one_in=3)
 async def test_a_voter_whose_disk_hangs_does_not_delay_the_others(seed):
     async with Simulation(seed, 3, faults=with_latency) as sim:
         leader = await sim.leader()
@@ -31,6 +32,7 @@ async def test_a_voter_whose_disk_hangs_does_not_delay_the_others(seed):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.thorough(keep_one_in=2)
 async def test_slow_disks_elect_within_three_writes(seed, caplog):
     """An election timer that is overdue behind a slow write is no pause of the process, and must not hide the write."""
     async with Simulation(seed, 3, faults=with_latency) as sim:
@@ -44,6 +46,7 @@ async def test_slow_disks_elect_within_three_writes(seed, caplog):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.thorough(unless="^2$")
 async def test_a_learner_ends_the_stall_after_an_abandoned_promotion_and_starts_no_job(seed):
     async def job():
         async with sim.raft("n4").leadership(timeout=60):

@@ -125,6 +125,7 @@ async def disorder(cluster: MemoryCluster, rng: Random, until: float) -> None:
 
 @pytest.mark.claim("rule-lost-answers-leaders")
 @pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 60))])
+@pytest.mark.thorough(unless="^0$")
 async def test_every_write_of_a_session_has_one_effect_whatever_is_lost(seed: int) -> None:
     rng = Random(seed)
     config = Config(snapshot_policy=SnapshotPolicy.LogsSinceLast(40), max_in_snapshot_log_to_keep=5, purge_batch_size=1)

@@ -68,6 +68,7 @@ async def check_move(root, tool, commands, options):
 
 
 @on(*FILE_URLS, "sqlite+sqlite-kv", "segments+sqlite-kv", GENERATED)
+@pytest.mark.thorough(keep_one_in=3)
 async def test_the_adapters_are_whole(tmp_path, tool, adapters):
     await check_move(tmp_path, tool, PUTS, {"storage": adapters.storage(), "state_machine": adapters.machine()})
 

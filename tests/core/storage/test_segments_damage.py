@@ -76,6 +76,7 @@ def exchanged_files(stored):
 @both_ends
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("damages", [flipped_bits, blanked_sectors, shortened_files, exchanged_files])
+@pytest.mark.thorough(keep_one_in=2)
 def test_damage_is_never_silent(damages, is_closed, tmp_path):
     judge(tmp_path, is_closed, damages)
 

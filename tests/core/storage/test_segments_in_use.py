@@ -71,6 +71,7 @@ async def test_verify_names_one_damage_once_and_does_not_read_the_log_again_for_
 
 
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db?durability=relaxed"])
+@pytest.mark.thorough(unless="segments:log")
 async def test_the_snapshot_policy_counts_what_small_writes_take_on_the_disk(storage, tmp_path, monkeypatch):
     for name in ("MEASURE_PAUSE_SECONDS", "MEASURE_PAUSE_SECONDS_MIN"):
         monkeypatch.setattr(space, name, 0.002)

@@ -244,6 +244,7 @@ def _small(monkeypatch):
 
 
 @pytest.mark.timeout(max(CUTS, 180))
+@pytest.mark.thorough
 def test_nothing_acknowledged_is_lost_and_no_crash_looks_like_damage(tmp_path):
     counts = run(tmp_path, CUTS)
     print(dict(counts))
@@ -278,6 +279,7 @@ def rewrite_until_the_fault(disk, random, fault, calls):
 
 
 @pytest.mark.parametrize("fault", ["power cut", "kill", "failed sync", "full disk"])
+@pytest.mark.thorough(unless="power cut")
 def test_a_fault_at_any_call_of_a_rewrite_and_then_a_power_cut_lose_nothing(tmp_path, fault):
     struck = 0
     for seed, calls in product(range(4), range(1, 20)):

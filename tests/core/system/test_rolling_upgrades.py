@@ -253,6 +253,7 @@ async def test_a_session_write_retried_by_newer_code_is_applied_once() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_leaders_that_die_around_the_raise_leave_equal_states() -> None:
     for seed in range(12):
         async with memory_cluster(3, machine=Release1, seed=seed) as cluster:

@@ -13,6 +13,7 @@ from raftkit_core.util.ordered_keys import OrderedKeys
 
 @pytest.mark.slow
 @pytest.mark.parametrize("split_count", [2, 3, 7, 2048])
+@pytest.mark.thorough(unless="2048")
 def test_random_changes_match_a_sorted_set(monkeypatch: pytest.MonkeyPatch, split_count: int) -> None:
     monkeypatch.setattr(ordered_keys, "_SPLIT_COUNT", split_count)
     random = Random(split_count)

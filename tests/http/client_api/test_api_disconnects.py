@@ -121,6 +121,7 @@ async def leave_amid_direct_responses(node: Any) -> None:
         leave_amid_direct_responses,
     ],
 )
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_request_is_freed_when_its_client_has_left(api_node: Any, no_collector: None, leave: Any) -> None:
     async with api_node() as node:
         await leave(node)

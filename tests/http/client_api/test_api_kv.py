@@ -226,6 +226,7 @@ async def test_bytes_that_json_would_make_six_times_as_long_are_not_sent_as_text
 
 @pytest.mark.slow
 @pytest.mark.parametrize("byte", [b"\x00", b'"'], ids=["zeros", "quotes"])
+@pytest.mark.thorough(unless="zeros")
 async def test_a_list_of_large_values_fits_the_client_response_limit(byte: bytes, api_node: Any) -> None:
     """Zero bytes are valid UTF-8, but each of them would take six bytes in a JSON string."""
     async with api_node(config=Config(max_entry_bytes=2**21)) as node, HttpClusterClient([node.url]) as client:
@@ -278,6 +279,7 @@ async def test_control_characters_in_keys_count_with_their_json_size_towards_the
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_concurrent_lists_do_not_block_the_event_loop(api_node: Any) -> None:
     """However many lists are requested, one event loop iteration handles only a part of one list."""
     lists, keys = 40, 500

@@ -118,6 +118,7 @@ async def test_write_routes_document_exactly_the_headers_that_they_read(api_node
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [key for key in ROUTES if ROUTES[key].body is not None], ids=" ".join)
+@pytest.mark.thorough(keep_one_in=8)
 async def test_openapi_marks_a_body_as_required_if_omitting_it_is_refused(key: tuple[str, str], api_node: Any) -> None:
     """A client that omits an optional body sends no Content-Type either."""
     described = document(routes())["paths"][path_of_key(key)][key[0].lower()]["requestBody"]

@@ -135,6 +135,7 @@ def prepared(api_node: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("of_a_class", [False, True])
+@pytest.mark.thorough
 def test_the_document_is_valid_and_gives_integers_their_width(of_a_class) -> None:
     found = with_methods(document(routes()), describe_methods(machine_type(Catalogue)())) if of_a_class else DOCUMENT
     validate(found)
@@ -206,6 +207,7 @@ def test_patterns_are_regular_expressions_of_javascript() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", KEYS, ids=" ".join)
+@pytest.mark.thorough(keep_one_in=4)
 async def test_a_call_as_documented_is_answered_as_documented(key: Key, prepared: Any) -> None:
     operation = described(key)
     if key[1] == "/v1/ws":

@@ -47,6 +47,7 @@ def frozen(node):
         thawed.set()
 
 
+@pytest.mark.thorough(keep_one_in=2)
 async def test_other_tasks_run_beside_an_awaited_call(mailer, node):
     with frozen(node):
         calls = asyncio.gather(mailer.send(), mailer.count().until(), mailer.jobs.take())
@@ -67,6 +68,7 @@ async def test_other_tasks_run_beside_an_awaited_call(mailer, node):
     assert mailer.jobs.take(timeout=0).result().item == "second", "as in a notebook"
 
 
+@pytest.mark.thorough(keep_one_in=5)
 def test_a_timeout_ends_the_wait_and_loses_neither_command_nor_job(mailer, node):
     sending = mailer.send()
     with frozen(node):
@@ -112,6 +114,7 @@ async def lets_others_run(call):
 
 
 @pytest.mark.parametrize(("kind", "arguments"), [("lock", ()), ("semaphore", (1,)), ("elect", ())])
+@pytest.mark.thorough(keep_one_in=3)
 async def test_views_that_await_under_a_blocking_lock_take_turns(connection, kind, arguments):
     async def view():
         with getattr(connection, kind)("a", *arguments, wait=5) as held:
@@ -123,6 +126,7 @@ async def test_views_that_await_under_a_blocking_lock_take_turns(connection, kin
     assert await asyncio.gather(view(), view(), view()) == [1, 2, 3]
 
 
+@pytest.mark.thorough(unless="node")
 def test_only_the_task_that_holds_a_lock_blocks(connection, blocks_for):
     blocks_for(60)
 
@@ -190,7 +194,7 @@ async def check_that_a_wait_lets_the_loop_run(connection, mailer, wait):
     await producing
 
 
-@pytest.mark.thorough(unless="^client-|-take$")
+@pytest.mark.thorough(unless="^node session-take$")
 @pytest.mark.parametrize("wait", WAITS)
 async def test_a_long_wait_under_a_blocking_lock_can_time_out_and_lets_its_producer_run(mailer, node, blocks_for, wait):
     blocks_for(0.02)
@@ -223,6 +227,7 @@ async def time_out(mailer):
         await mailer.count().until(lambda count: count < 0, timeout=0.3)  # the wait begins after a first read
 
 
+@pytest.mark.thorough(unless="node")
 async def test_calls_that_need_not_wait_block_even_after_a_long_wait(connection, blocks_for):
     blocks_for(0.01)
     with connection.lock("a") as held:
@@ -237,6 +242,7 @@ async def test_calls_that_need_not_wait_block_even_after_a_long_wait(connection,
                 assert not await lets_others_run(anext(counts))
 
 
+@pytest.mark.thorough(unless="node")
 async def test_each_lock_has_its_own_time_and_a_wait_counts_for_all_locks(connection, blocks_for):
     mailer = Mailer(connection)
     blocks_for(60)
@@ -252,6 +258,7 @@ async def test_each_lock_has_its_own_time_and_a_wait_counts_for_all_locks(connec
         assert await lets_others_run(time_out(mailer))
 
 
+@pytest.mark.thorough(unless="node")
 async def test_a_view_that_asks_for_the_lock_during_a_long_wait_is_refused(connection, blocks_for):
     async def view(work):
         with connection.lock("a", wait=20):

@@ -102,6 +102,7 @@ def freeze(node, seconds):
 
 
 @pytest.mark.parametrize("fault", ["slow", "frozen", "stopped", "overloaded", "lost"])
+@pytest.mark.thorough
 def test_threads_count_once_despite_a_fault(site, fault, monkeypatch):
     def refuse(_):
         if next(faults, None):
@@ -133,6 +134,7 @@ def test_threads_count_once_despite_a_fault(site, fault, monkeypatch):
 
 @pytest.mark.skipif(not hasattr(signal, "pthread_kill"), reason="needs signals")
 @pytest.mark.parametrize("seconds", [0.05, 0.35], ids=["on the socket", "after the handover"])
+@pytest.mark.thorough
 def test_an_interrupted_write_does_not_take_effect_after_the_next(site, seconds):
     session, gate = site.client._connection.caller._parts.retried.session, threading.Event()
     for node in site.nodes.values():
@@ -150,6 +152,7 @@ def test_an_interrupted_write_does_not_take_effect_after_the_next(site, seconds)
     assert site.results[-1] == int(site.client.kv_get("count").value) <= site.results[-2] + 2
 
 
+@pytest.mark.thorough
 def test_a_sequence_number_that_an_interrupt_has_lost_ends_its_session(site, monkeypatch):
     def interrupted(session):
         session._serials.take()
@@ -168,6 +171,7 @@ def test_a_sequence_number_that_an_interrupt_has_lost_ends_its_session(site, mon
     check(site)
 
 
+@pytest.mark.thorough
 def test_closing_leaves_the_outcome_of_a_sent_write_open(site, monkeypatch):
     monkeypatch.setattr(FrameServer, "_take", lambda *_: None)
     (closing := threading.Timer(0.6, site.client.close)).start()

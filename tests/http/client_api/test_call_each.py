@@ -63,6 +63,7 @@ async def loaded(nodes):
     return await Guests(next(iter(nodes.rafts.values()))).all()
 
 
+@pytest.mark.thorough
 async def test_rows_arrive_in_order_in_batches_that_fit_or_one_by_one(tmp_path):
     async with cluster(tmp_path, machine=Guests) as nodes:
         rows = lines(600, name="Zoë", tags=[[]] * 50)  # 79 of them exceed max_request_objects
@@ -72,6 +73,7 @@ async def test_rows_arrive_in_order_in_batches_that_fit_or_one_by_one(tmp_path):
         assert await loaded(nodes) == [*((number, "Zoë!") for number in range(600)), (0, ""), (1, "")]
 
 
+@pytest.mark.thorough
 async def test_a_bad_line_is_named_before_anything_is_written(tmp_path):
     async with cluster(tmp_path, machine=Guests) as nodes:
         for bad in ['{"number": "x"}', '{"number": 1, "nmae": ""}', '{"number": 1', "[]", r'"\ud800"', "[" * 9999]:
@@ -90,6 +92,7 @@ async def test_a_bad_line_is_named_before_anything_is_written(tmp_path):
         assert await loaded(nodes) == []
 
 
+@pytest.mark.thorough
 async def test_single_rows_are_checked_concurrently_and_the_first_bad_one_is_named(tmp_path, monkeypatch):
     async def counted(*given):
         running.append(None)
@@ -147,6 +150,7 @@ async def test_a_refused_row_ends_the_load_at_its_line(tmp_path):
         assert await loaded(nodes) == [(number, "") for number in range(50)]
 
 
+@pytest.mark.thorough
 async def test_a_batch_whose_response_is_lost_with_the_leader_is_loaded_once(tmp_path, monkeypatch):
     propose, stopping = methods.propose, []
 

@@ -41,6 +41,7 @@ async def count_sessions(cluster):
 
 
 @each_connection("leader", "follower", "Client", "Client+retries", "SyncClient", "SyncRaft")
+@pytest.mark.thorough(keep_one_in=3)
 async def test_a_cancelled_take_leaves_no_waiter_and_gives_its_job_back(kind, canceller):
     async with connected(kind, Mailer) as cluster:
         jobs = Mailer(cluster.handle).jobs
@@ -78,6 +79,7 @@ async def test_a_cancelled_block_closes_its_session(kind, canceller):
 
 
 @each_connection("leader", "follower", "Client")
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_lock_is_free_when_its_cancelled_block_has_ended(kind, canceller):
     async def block(stay):
         async with cluster.handle.lock("report"):

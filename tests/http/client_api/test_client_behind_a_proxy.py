@@ -84,6 +84,7 @@ async def proxy(target: str, upgrade_status: int | None) -> AsyncIterator[Proxy]
 
 
 @pytest.mark.parametrize("status", [None, 400, 403, 404, 426, 502], ids=lambda status: str(status or "stripped"))
+@pytest.mark.thorough(keep_one_in=3)
 async def test_writes_fall_back_to_post_without_a_websocket(api_node: Any, status: int | None) -> None:
     async with api_node() as node, proxy(node.url, status) as between:
         async with Client([between.url], discover=False) as client:
@@ -154,6 +155,7 @@ async def test_a_lost_response_behind_a_proxy_is_an_unknown_outcome(api_node: An
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_a_lock_is_taken_soon_although_the_response_with_its_grant_vanishes(
     api_node: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

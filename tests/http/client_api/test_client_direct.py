@@ -126,6 +126,7 @@ async def test_a_call_does_not_wait_long_for_a_node_that_has_vanished(api_node, 
             front.frozen.set()
 
 
+@pytest.mark.thorough
 async def test_tls_and_a_token_go_through_both_kinds_of_socket(tmp_path, hops):
     authority, url = trustme.CA(), f"https://127.0.0.1:{free_ports(1)[0]}"
     issued = authority.issue_cert("127.0.0.1", "n1", common_name="n1")

@@ -448,6 +448,7 @@ async def test_proxies_of_the_environment_are_not_used(api_node: Any, monkeypatc
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_many_calls_at_once_are_each_applied_once(api_node: Any) -> None:
     async with (
         api_node() as one,

@@ -116,6 +116,7 @@ print(refusal(open_raft("n1", **options).__enter__))
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="forks through libc")
+@pytest.mark.thorough
 def test_whatever_a_child_of_a_fork_in_c_does_first_it_leaves_its_parent_alone(tmp_path):
     command = [sys.executable, "-c", PROGRAM, f"http://127.0.0.1:{free_ports(1)[0]}"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)

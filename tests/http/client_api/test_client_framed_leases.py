@@ -51,6 +51,7 @@ async def counters_of(node):
 
 @pytest.mark.parametrize("method", ["lease_keep_alive", "lease_status"])
 @pytest.mark.parametrize("who", ["write", "read", "mine"])
+@pytest.mark.thorough(keep_one_in=2)
 async def test_both_ways_give_the_same_outcomes_and_metrics(tmp_path, who, method):
     async def observed(client):
         before = await counters_of(node)

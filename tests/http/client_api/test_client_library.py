@@ -32,6 +32,7 @@ async def test_concurrent_writes_share_one_connection_and_few_frames(tmp_path: P
         assert [getattr(answer, "code", answer) for answer in refused] == ["COMMAND_REJECTED", "BAD_COMMAND", 601]
 
 
+@pytest.mark.thorough
 async def test_a_client_that_knows_one_follower_finds_the_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as nodes, Client([nodes.urls[nodes.followers[0]]]) as client:
         async with asyncio.timeout(20):
@@ -40,6 +41,7 @@ async def test_a_client_that_knows_one_follower_finds_the_leader(tmp_path: Path)
         assert await client.write(encode(Add(0))) == (await nodes.leader()).machine.value
 
 
+@pytest.mark.thorough
 async def test_a_client_looks_up_the_leader_once_in_each_term(tmp_path: Path) -> None:
     async def write_until_it_follows(leader: str) -> None:
         async with asyncio.timeout(20):
@@ -82,6 +84,7 @@ async def test_a_write_that_no_node_accepted_was_not_applied(tmp_path: Path) -> 
             assert await client.write(encode(Add(1))) == 1
 
 
+@pytest.mark.thorough
 async def test_an_abandoned_write_does_not_affect_other_writes_on_its_connection(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path) as nodes,

@@ -62,7 +62,7 @@ async def events(count):
 
 
 @pytest.mark.parametrize("count", [1, 2])
-@pytest.mark.thorough(only="1")
+@pytest.mark.thorough
 async def test_a_query_runs_once_and_has_the_whole_timeout(tmp_path, count):
     async with client_of(tmp_path, lambda url: [url, url.replace("127.0.0.1", "localhost")][:count]) as client:
         with pytest.raises(WaitTimeout, match=r"report\(\) did not end in time"):
@@ -71,6 +71,7 @@ async def test_a_query_runs_once_and_has_the_whole_timeout(tmp_path, count):
 
 
 @pytest.mark.parametrize("is_watched", [False, True])
+@pytest.mark.thorough(unless="True")
 async def test_a_query_ends_when_its_client_has_gone(tmp_path, is_watched):
     async with client_of(tmp_path) as client:
         call = Reports(client, timeout=60).report(60)
@@ -87,6 +88,7 @@ async def test_a_restricted_token_gets_no_statistics_of_methods(tmp_path):
     assert status_for(Caller("other", "read", prefixes=("other",)), status).methods == []
 
 
+@pytest.mark.thorough
 async def test_a_frozen_node_gets_only_its_share_of_the_timeout(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         async with client_of(tmp_path, lambda url: [f"http://127.0.0.1:{frozen.getsockname()[1]}", url]) as client:
@@ -95,6 +97,7 @@ async def test_a_frozen_node_gets_only_its_share_of_the_timeout(tmp_path):
             assert time.monotonic() - began > 1
 
 
+@pytest.mark.thorough
 async def test_a_watch_stays_with_a_node_that_runs_its_query(tmp_path, monkeypatch):
     monkeypatch.setattr("raftkit_http.routes.watch._progress_seconds", lambda call: 0.3)
     async with client_of(tmp_path) as client:

@@ -75,6 +75,7 @@ async def test_pages_at_one_revision_hide_later_changes(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_a_stale_read_of_a_later_revision_says_why_it_needs_a_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, machine="kv") as nodes, Client([nodes.urls["n1"]], discover=False) as client:
         await client.kv_put("a", b"1")
@@ -86,6 +87,7 @@ async def test_a_stale_read_of_a_later_revision_says_why_it_needs_a_leader(tmp_p
 
 @pytest.mark.slow
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_every_client_gets_what_an_embedded_node_gets(tmp_path: Path) -> None:
     stories = []
     for way in ("embedded", "requests", "pipelined", "session"):

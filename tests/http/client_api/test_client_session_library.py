@@ -74,6 +74,7 @@ async def test_many_writes_of_a_session_among_breaking_connections_have_one_effe
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_a_client_fails_over_from_a_node_that_hangs(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, 3) as nodes,
@@ -89,6 +90,7 @@ async def test_a_client_fails_over_from_a_node_that_hangs(tmp_path: Path) -> Non
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_a_session_outlives_every_leader_of_its_cluster(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, 3) as nodes,
@@ -116,6 +118,7 @@ async def test_a_session_outlives_every_leader_of_its_cluster(tmp_path: Path) ->
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_an_expired_session_is_reported_and_an_uncertain_write_keeps_its_unknown_outcome(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path) as nodes,

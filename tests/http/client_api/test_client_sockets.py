@@ -71,6 +71,7 @@ async def test_a_lock_does_not_wait_behind_writes(tmp_path: Path) -> None:
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_a_client_of_a_follower_sends_lock_requests_to_the_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3, machine="kv") as nodes:
         leader = (await nodes.leader()).id

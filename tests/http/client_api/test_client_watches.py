@@ -51,6 +51,7 @@ async def test_list_and_watch_delivers_the_writes_between_two_pages(monkeypatch:
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_the_largest_revision_is_delivered_whole(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=30) as client:
         puts = [Put(f"old/{number}", b"") for number in range(MAX_KEYS_AT_ONCE)]

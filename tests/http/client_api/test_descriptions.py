@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @each_connection("leader", "SyncRaft", "Client", "SyncClient", "raftkit_node")
+@pytest.mark.thorough(unless="leader")
 async def test_each_object_has_a_repr_that_never_raises(kind):
     async def program(handle):
         async with entered(await done(handle.open_session())) as session, entered(handle.lock("door")) as held:

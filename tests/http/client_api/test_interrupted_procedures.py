@@ -51,6 +51,7 @@ def journal(request, tmp_path):
         yield journal
 
 
+@pytest.mark.thorough(unless="blocking node")
 def test_a_slow_clean_up_finishes_and_no_command_is_repeated(journal):
     transfer = journal.transfer(2 * CLEAN_UP_SECONDS)
     with pytest.raises(TimeoutError, match="was cancelled"):

@@ -37,6 +37,7 @@ async def post(url, session, path, body, floor=0):
     ("machine", "form"),
     [(Everywhere, "method"), (OnLeader, "method"), (Custom, "json"), (Custom, "base64"), (Custom, "msgpack")],
 )
+@pytest.mark.thorough(unless="Custom-base64")
 async def test_every_node_recognises_a_retry_and_refuses_another_command(tmp_path, machine, form):
     async with cluster(tmp_path, 3, machine, storage="memory:") as nodes, Client([nodes.urls["n1"]]) as client:
         session = await client.open_session()
@@ -67,6 +68,7 @@ async def test_a_write_in_a_session_without_a_command_is_refused(tmp_path):
             assert await post(url, session, "/v1/write", {"json": body}) == code
 
 
+@pytest.mark.thorough
 async def test_a_frame_is_recognised_in_a_frame_and_in_a_post(tmp_path):
     async with cluster(tmp_path, 3, Custom, storage="memory:") as nodes, Client([nodes.urls["n1"]]) as client:
         session = await client.open_session()

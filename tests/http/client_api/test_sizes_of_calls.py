@@ -60,6 +60,7 @@ def small_limit(monkeypatch):
 
 
 @pytest.mark.parametrize("retry_writes", [False, True])
+@pytest.mark.thorough(unless="True")
 async def test_a_record_among_the_arguments_counts_once(retry_writes, monkeypatch):
     # A refused call is sent again in its older form if that loses nothing, which would hide the refusal.
     monkeypatch.setattr("raftkit_core.replicated.calls.CallSender.other_form", lambda *_: None)
@@ -69,6 +70,7 @@ async def test_a_record_among_the_arguments_counts_once(retry_writes, monkeypatc
             await Archive(client).add(Document("x" * MIB))
 
 
+@pytest.mark.thorough
 async def test_a_result_above_the_limit_is_computed_once():
     async with served() as (_, client):
         assert len(await Archive(client).report(MAX_ANSWER_BYTES - 1000)) == MAX_ANSWER_BYTES - 1000
@@ -89,6 +91,7 @@ async def test_a_watch_ends_at_a_result_above_the_limit(small_limit):
 
 
 @pytest.mark.parametrize("retry_writes", [False, True])
+@pytest.mark.thorough(unless="False")
 async def test_only_the_results_that_do_not_fit_into_a_frame_fail(small_limit, retry_writes):
     async with served(retry_writes=retry_writes) as (raft, client):
         assert len(await Archive(client).take(99_000)) == 99_000
@@ -101,6 +104,7 @@ async def test_only_the_results_that_do_not_fit_into_a_frame_fail(small_limit, r
 
 
 @pytest.mark.parametrize("retry_writes", [False, True])
+@pytest.mark.thorough(unless="False")
 async def test_a_posted_command_with_too_large_a_result_is_reported_as_applied(small_limit, retry_writes, monkeypatch):
     monkeypatch.setattr("raftkit_http.client.pipeline.MAX_FRAMED_REQUEST_BYTES", 0)
     async with served(retry_writes=retry_writes) as (raft, client):
@@ -117,6 +121,7 @@ async def test_a_watch_with_too_long_a_url_fails_at_once():
             await anext(Archive(client).report(1, "p" * 33_000).watch())
 
 
+@pytest.mark.thorough
 async def test_a_query_that_is_far_too_large_fails_at_once():
     async with served() as (_, client):
         with pytest.raises(RequestTooLarge):

@@ -67,6 +67,7 @@ async def failure(call):
 
 @pytest.mark.real_io
 @both_forms(Office)
+@pytest.mark.thorough(unless="every node")
 async def test_a_bug_is_a_server_error_on_every_way(tmp_path, kind):
     async with cluster(tmp_path, 2, kind) as nodes, aiohttp.ClientSession() as http:
         for name, url in nodes.urls.items():

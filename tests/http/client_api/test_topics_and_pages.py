@@ -25,6 +25,7 @@ class App(Replicated, name="app/1"):
 
 
 @each_connection()
+@pytest.mark.thorough(keep_one_in=2)
 async def test_every_connection_has_them(kind):
     async def result(call):
         return call.result() if is_blocking(kind) else await call

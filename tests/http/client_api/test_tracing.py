@@ -28,6 +28,7 @@ def connection(request, tmp_path, machine):
 
 
 @pytest.mark.parametrize("machine", ["kv"])
+@pytest.mark.thorough(unless="node-kv")
 def test_keys_locks_and_sessions(connection):
     with recorded_spans() as spans, spans.tracer.start_as_current_span("request"):
         first = connection.kv_put("secret", b"secret")
@@ -75,6 +76,7 @@ def test_methods_of_a_class(connection):
     )
 
 
+@pytest.mark.thorough
 def test_while_it_is_off_nothing_is_wrapped_or_imported():
     before = [dict(vars(each)) for each in (Raft, Client)]
     with recorded_spans():

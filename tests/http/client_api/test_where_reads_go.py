@@ -46,6 +46,7 @@ def targets(monkeypatch):
 
 @pytest.mark.parametrize("consistency", ["linearizable", "lease", "stale"])
 @pytest.mark.parametrize("machine", ["kv", Books])
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_reader_stays_at_its_follower(tmp_path, targets, machine, consistency):
     async with cluster(tmp_path, 3, machine, storage="memory:") as nodes:
         leader, home = (await nodes.leader()).id, nodes.followers[0]

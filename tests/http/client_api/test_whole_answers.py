@@ -22,6 +22,7 @@ async def fill(raft):
 
 
 @each_connection()
+@pytest.mark.thorough(keep_one_in=6)
 async def test_lists_without_a_limit_are_whole(kind):
     async def program(one):
         for keys in await done(one.kv_list("mine/")), await done(one.read(ListKeys("mine/"))):
@@ -114,6 +115,7 @@ async def test_without_ranges_a_list_is_whole_or_raises_and_the_hint_works(tmp_p
 
 
 @each_connection()
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_result_is_false_if_nothing_was_done(kind):
     async def program(one):
         for is_there in True, False:
@@ -129,6 +131,7 @@ async def test_a_result_is_false_if_nothing_was_done(kind):
 
 
 @each_connection()
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_watch_from_a_revision_of_a_former_cluster_raises(kind):
     async def program(one):
         last = (await done(one.kv_put("key", b"old"))).revision

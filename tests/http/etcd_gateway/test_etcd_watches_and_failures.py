@@ -97,6 +97,7 @@ async def test_after_a_restart_a_watch_from_the_revision_of_a_read_succeeds_by_t
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_a_follower_reads_its_own_writes_and_is_unavailable_without_a_quorum(tmp_path: Path) -> None:
     members = {name: Node(url) for name, url in zip(("n1", "n2"), free_urls(2), strict=True)}
     config = Config(

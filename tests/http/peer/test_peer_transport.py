@@ -259,6 +259,7 @@ async def test_errors_of_forwarded_requests_keep_their_type() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_an_append_of_many_megabytes_arrives_whole() -> None:
     async with pair() as p:
         request = append(0, bytes(8 * MIB), entries=7)

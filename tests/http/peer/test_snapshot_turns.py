@@ -17,6 +17,7 @@ CONFIG = Config(heartbeat_interval_ms=240, install_snapshot_timeout_ms=2000)
 
 
 @pytest.mark.parametrize("streams", [32, 5])
+@pytest.mark.thorough(unless="^5$")
 async def test_all_arrive_at_the_rate_beside_a_peer_that_hangs(streams, monkeypatch, caplog):
     async def send(session, url, name, *more, **options):
         await asyncio.sleep(3600 if name == "hanging" else 0)

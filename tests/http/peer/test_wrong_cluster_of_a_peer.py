@@ -47,6 +47,7 @@ async def stopped_cluster(folder, urls, start):
 
 @pytest.mark.real_io
 @pytest.mark.parametrize("scheme", ["memory", "http", "https", "wire"])
+@pytest.mark.thorough(unless="memory")
 async def test_no_connection_between_nodes_reaches_another_cluster(scheme, authority, tmp_path):
     def start(cluster, node_id):
         security = authority.named(node_id) if scheme == "https" else None

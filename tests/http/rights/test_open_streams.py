@@ -39,6 +39,7 @@ def revoke(node, name):
 
 
 @pytest.mark.parametrize("path", sorted(STREAMS.keys() - {"/v1/ws"}))
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_stream_is_audited_at_once_and_ends_with_its_token(path, tmp_path, caplog):
     route = STREAMS[path]
     is_audited = route.role in ("backup", "admin")

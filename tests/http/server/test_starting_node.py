@@ -84,6 +84,7 @@ async def test_a_port_in_use_is_reported_when_the_node_begins_to_serve(port: int
             await start(port, machine)
 
 
+@pytest.mark.thorough
 async def test_the_event_loop_runs_between_the_batches_of_a_replay(tmp_path: Path) -> None:
     steps: list[str] = []
 

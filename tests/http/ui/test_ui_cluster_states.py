@@ -5,6 +5,7 @@ import re
 from contextlib import suppress
 
 import browser
+import pytest
 from driven_page import driven_page
 from in_folders import InFolders
 from restoring import Loads
@@ -47,6 +48,7 @@ async def backup_of(cluster, raft):
     return file
 
 
+@pytest.mark.thorough
 async def test_a_restore_gets_a_notice_and_its_jump_counts_as_no_entries(tmp_path):
     async def check_numbers():
         shown = " ".join(await page.texts(".figures, .facts, .charts"))
@@ -97,6 +99,7 @@ async def test_a_restore_gets_a_notice_and_its_jump_counts_as_no_entries(tmp_pat
         assert await page.texts("#notices") == []
 
 
+@pytest.mark.thorough
 async def test_a_split_brain_shows_on_both_sides(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 3, urls=free_urls(3)) as cluster:
         # The second cluster begins first, because a running leader could tell an empty n3 to rejoin.
@@ -120,6 +123,7 @@ async def test_a_split_brain_shows_on_both_sides(tmp_path):
             assert (await page.texts("#lag-legend li"))[-1].startswith(lag)
 
 
+@pytest.mark.thorough
 async def test_a_diverged_node_is_marked(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 3, urls=free_urls(3)) as cluster:
         for node_id in cluster.ids:
@@ -131,6 +135,7 @@ async def test_a_diverged_node_is_marked(tmp_path):
         assert [card[-1] for card in (await cards(page)).values()] == ["answers", "answers", "diverged"]
 
 
+@pytest.mark.thorough
 async def test_a_node_without_a_quorum_is_not_shown_as_healthy_and_has_no_rates(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 3, urls=free_urls(3)) as cluster:
         await cluster.start_all()
@@ -156,6 +161,7 @@ async def test_a_node_without_a_quorum_is_not_shown_as_healthy_and_has_no_rates(
         assert await page.texts("#f-rate, #f-lag") == ["\u2013", "\u2013"]
 
 
+@pytest.mark.thorough
 async def test_a_removed_node_is_not_a_member_and_is_listed_once_when_it_is_back(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 3, urls=free_urls(3)) as cluster:
         await cluster.start_all()
@@ -179,6 +185,7 @@ async def test_a_removed_node_is_not_a_member_and_is_listed_once_when_it_is_back
         assert "n3 is not a member" in await page.text("#events")
 
 
+@pytest.mark.thorough
 async def test_a_lock_with_a_waiter_fits_a_phone(tmp_path, monkeypatch):
     monkeypatch.setattr("socket.gethostname", lambda: "worker-7d9f8c6b5-x2x4q.eu-central-1.compute.example")
     async with driven_page() as page, InFolders(tmp_path, 1, urls=free_urls(1)) as cluster:

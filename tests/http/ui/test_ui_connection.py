@@ -3,6 +3,7 @@
 import re
 
 import browser
+import pytest
 from driven_page import driven_page
 from in_folders import InFolders
 
@@ -26,6 +27,7 @@ async def open_page(page, cluster, path="/ui"):
     await page.advance_until("#health-state", "Healthy")
 
 
+@pytest.mark.thorough
 async def test_the_page_says_live_only_while_it_is(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 1, urls=free_urls(1)) as cluster:
         await open_page(page, cluster)
@@ -56,6 +58,7 @@ async def test_the_page_says_live_only_while_it_is(tmp_path):
         assert (await page.take_requests()).count("v1/groups") == 10, "one loop polls"
 
 
+@pytest.mark.thorough
 async def test_the_loss_of_the_serving_node_shows_in_the_title_and_leaves_the_focus_alone(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 3, urls=free_urls(3)) as cluster:
         await open_page(page, cluster)
@@ -73,6 +76,7 @@ async def test_the_loss_of_the_serving_node_shows_in_the_title_and_leaves_the_fo
         assert (await page.title(), await page.texts("#others a")) == ("default · raftkit", [])
 
 
+@pytest.mark.thorough
 async def test_lines_stay_in_their_chart_and_have_gaps_where_no_answer_came(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 1, urls=free_urls(1)) as cluster:
         await open_page(page, cluster)
@@ -94,6 +98,7 @@ async def test_lines_stay_in_their_chart_and_have_gaps_where_no_answer_came(tmp_
         assert (await page.run(LINES, "#rate-chart"), await page.text("#rate-note")) == ([], "No data.")
 
 
+@pytest.mark.thorough
 async def test_near_addresses_lead_to_the_page_and_events_have_their_date(tmp_path):
     async with driven_page() as page, InFolders(tmp_path, 1, urls=free_urls(1)) as cluster:
         await open_page(page, cluster)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 import browser
+import pytest
 from click.testing import CliRunner
 from driven_page import driven_page
 from in_folders import InFolders
@@ -78,6 +79,7 @@ async def listed(page, name, kind):
     return await page.texts("#data-rows tr")
 
 
+@pytest.mark.thorough
 async def test_each_part_has_its_numbers_and_pages(tmp_path):
     async with filled(tmp_path) as (page, cluster, _):
         await open_data(page, f"{cluster.address('n1')}/ui")
@@ -103,6 +105,7 @@ async def test_each_part_has_its_numbers_and_pages(tmp_path):
         assert "mails 1 ready, 1 delayed, 1 running, 1 dead" in " ".join(said.stdout.split())
 
 
+@pytest.mark.thorough
 async def test_the_screen_follows_a_deletion_a_restore_and_the_quorum(tmp_path):
     async with filled(tmp_path, 2) as (page, cluster, raft):
         await raft.admin.backup(tmp_path / "backup")
@@ -120,6 +123,7 @@ async def test_the_screen_follows_a_deletion_a_restore_and_the_quorum(tmp_path):
         assert await page.texts("#data-sizes tr, #data-rows tr") == []
 
 
+@pytest.mark.thorough
 async def test_a_phone_shows_whole_names_and_all_numbers(tmp_path):
     async with filled(tmp_path) as (page, cluster, raft), raft.lock("x" * 200 + "a"), raft.lock("x" * 200 + "b"):
         await page.size(390, 900)
@@ -134,6 +138,7 @@ async def test_a_phone_shows_whole_names_and_all_numbers(tmp_path):
         assert await page.run("return getComputedStyle(document.getElementById('health')).opacity") != "1"
 
 
+@pytest.mark.thorough
 async def test_no_token_comes_back_with_the_page(tmp_path):
     token = new_token(tmp_path / "tokens", "admin", "admin")
     async with filled(tmp_path, security=Security(tokens=tmp_path / "tokens")) as (page, cluster, _):
@@ -145,6 +150,7 @@ async def test_no_token_comes_back_with_the_page(tmp_path):
         await page.advance_until("#health-state", "A token is needed")
 
 
+@pytest.mark.thorough
 async def test_with_a_secret_the_command_serves_the_page(tmp_path):
     (file := tmp_path / "secret").touch(0o600)
     file.write_text(secrets.token_hex())

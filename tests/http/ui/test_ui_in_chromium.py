@@ -117,6 +117,7 @@ async def started(stack: AsyncExitStack) -> tuple[dict[str, Raft], dict[str, str
     return rafts, urls
 
 
+@pytest.mark.thorough
 async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
     # The failure of n1 must not cancel the test.
     monkeypatch.setattr("raftkit_core.node.opening.CANCEL_DELAY_SECONDS", 600)
@@ -213,6 +214,7 @@ class Shares(Replicated, run_on="leader"):
         return 1 / among
 
 
+@pytest.mark.thorough
 async def test_the_page_and_the_metrics_show_the_methods_and_indexes() -> None:
     (url,) = free_urls(1)
     node = open_raft("n1", storage="memory:", network=url, state_machine=Shares, initial_cluster={"n1": Node(url)})
@@ -237,6 +239,7 @@ async def test_the_page_and_the_metrics_show_the_methods_and_indexes() -> None:
             assert f'raftkit_method_{name}{{kind="command",method="divide"}} {value}.0' in metrics
 
 
+@pytest.mark.thorough
 async def test_the_page_shows_what_blocks_autopilot_and_who_is_refused() -> None:
     small: dict[str, bytes] = {}
     config = Config(election_timeout_min_ms=2000, election_timeout_max_ms=3000)
@@ -270,6 +273,7 @@ async def test_the_page_shows_what_blocks_autopilot_and_who_is_refused() -> None
     check_pictures(small)
 
 
+@pytest.mark.thorough
 async def test_the_page_lets_the_user_choose_a_group(tmp_path: Path) -> None:
     urls = free_urls(1)
     async with ui.browser() as page, opening(tmp_path, urls, "east") as east, opening(tmp_path, urls, "größe") as other:
@@ -296,6 +300,7 @@ async def test_the_page_lets_the_user_choose_a_group(tmp_path: Path) -> None:
         await picture(page, "group-unknown", {})
 
 
+@pytest.mark.thorough
 async def test_the_page_shows_data_as_text(tmp_path: Path) -> None:
     (url,) = free_urls(1)
     token = new_token(tmp_path / "tokens", "backup", "backup")
@@ -330,6 +335,7 @@ class Orders(Replicated, run_on="leader"):
         self.by_customer["a b"] = {7: ORDER, 8: {"note": "x" * 70_000}}
 
 
+@pytest.mark.thorough
 async def test_the_page_shows_the_code_reaches_nested_keys_and_indents_records() -> None:
     (url,) = free_urls(1)
     node = open_raft("n1", storage="memory:", network=url, state_machine=Orders, initial_cluster={"n1": Node(url)})

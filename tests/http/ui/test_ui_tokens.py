@@ -66,6 +66,7 @@ async def show_everything(page, token):
     assert await revealed(page) == PRIVATE
 
 
+@pytest.mark.thorough
 async def test_a_refused_token_is_named_and_sent_only_once(tmp_path, tokens, caplog):
     async with opened(tmp_path) as (page, _):
         assert await page.text("#health-state") == "A token is needed"
@@ -102,6 +103,7 @@ async def test_a_token_with_a_foreign_character_is_not_taken_for_a_dead_node(tmp
             assert await page.text("#health-state") == "A token is needed"
 
 
+@pytest.mark.thorough
 async def test_all_that_a_token_revealed_vanishes_with_it(tmp_path, tokens, caplog):
     async with opened(tmp_path) as (page, _):
         await show_everything(page, tokens["admin"])
@@ -125,6 +127,7 @@ async def test_all_that_a_token_revealed_vanishes_with_it(tmp_path, tokens, capl
         assert await revealed(page) == ()
 
 
+@pytest.mark.thorough
 async def test_locks_and_data_are_offered_only_to_the_roles_that_may_see_them(tmp_path, tokens):
     async def has_lost_data():
         await page.advance(1)
@@ -143,6 +146,7 @@ async def test_locks_and_data_are_offered_only_to_the_roles_that_may_see_them(tm
         assert await revealed(page) == ("secret-cluster", "won the election")
 
 
+@pytest.mark.thorough
 async def test_the_counts_of_data_follow_writes_and_cause_no_audit_lines_otherwise(tmp_path, tokens):
     async def recounts():
         await page.take_requests()

@@ -70,6 +70,7 @@ def kit_of(tmp_path, monkeypatch):
         del sys.modules[name]
 
 
+@pytest.mark.thorough
 def test_every_mistake_fits_its_scaffold():
     for kind, mistakes in MISTAKES.items():
         for name, mistake in mistakes.items():
@@ -175,7 +176,7 @@ def test_a_scaffold_passes_every_case_and_lacks_no_hook(kind, kit_of):
         for name in mistakes
     ],
 )
-@pytest.mark.thorough(only="network-a message has no")
+@pytest.mark.thorough(unless="^storage-the file is not watched$")
 def test_a_mistake_fails_its_case(kind, name, kit_of):
     mistake = MISTAKES[kind][name]
     results = run_kit(kit_of(planted(kind, mistake.edits)), only=lambda case: mistake.case in case)

@@ -15,6 +15,7 @@ from raftkit_core.testing.run_kit import run_kit, summary
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_correct_log_storage_passes_every_case() -> None:
     results = run_kit(WrongLogStorage, only=lambda name: "a_long_log" not in name)  # which takes seconds
     assert [result for result in results if result.outcome == "failed"] == []

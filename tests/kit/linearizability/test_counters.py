@@ -40,6 +40,7 @@ def test_a_lost_or_doubled_increment_is_found(steps, is_right):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("raftkit_cluster", range(3), indirect=True)
+@pytest.mark.thorough(unless="^2$")
 async def test_a_counter_is_linearizable_under_faults(raftkit_cluster):
     async def count(client):
         while not disturbing.done():

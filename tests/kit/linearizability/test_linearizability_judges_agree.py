@@ -45,6 +45,7 @@ def test_the_zone_check_agrees_with_trying_every_order() -> None:
     assert min(answers.values()) >= 80, answers
 
 
+@pytest.mark.thorough
 def test_the_zone_check_agrees_with_the_search_on_thousands_of_histories() -> None:
     answers = {True: 0, False: 0}
     for seed in range(3000):
@@ -60,6 +61,7 @@ def test_the_zone_check_agrees_with_the_search_on_thousands_of_histories() -> No
 
 
 @pytest.mark.parametrize("kinds", KINDS)
+@pytest.mark.thorough(unless="register")
 def test_every_checker_accepts_the_history_of_a_real_register(kinds: str) -> None:
     for seed in range(60):
         history = random_history(Random(seed), 120, clients=4, kinds=KINDS[kinds], witness=True)
@@ -95,6 +97,7 @@ def test_the_order_of_the_log_explains_what_a_real_register_did(kinds: str) -> N
 
 
 @pytest.mark.parametrize("kinds", KINDS)
+@pytest.mark.thorough(unless="everything")
 def test_the_search_accepts_every_history_that_the_log_order_explains(kinds: str) -> None:
     answers = {True: 0, False: 0}
     for seed in range(400):

@@ -66,6 +66,7 @@ async def recorded(cluster: MemoryCluster, workload: Workload, **options: Any) -
     return await record(workload, open_client, clock=virtual_clock)
 
 
+@pytest.mark.thorough
 async def test_a_healthy_cluster_is_linearizable_and_every_kind_is_answered() -> None:
     async with memory_cluster() as cluster:
         history = await recorded(cluster, Workload(prefix="p/", operations=250))
@@ -83,6 +84,7 @@ async def test_the_workload_ends_after_its_operations() -> None:
     assert {operation.client for operation in history.operations[-2:]} == {"final"}
 
 
+@pytest.mark.thorough
 async def test_a_cluster_under_cuts_and_pauses_stays_linearizable_with_unknown_outcomes() -> None:
     async with memory_cluster(seed=5) as cluster:
         recording = asyncio.create_task(recorded(cluster, Workload(prefix="p/", seconds=9, think_s_max=0.2)))

@@ -32,6 +32,7 @@ async def keep_writing(sim: Simulation, name: str, acknowledged: list[float], no
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.thorough
 async def test_v5_after_the_leader_is_killed_another_serves_within_three_timeouts() -> None:
     for seed in range(8):
         async with Simulation(seed=seed, nodes=3) as sim:
@@ -44,6 +45,7 @@ async def test_v5_after_the_leader_is_killed_another_serves_within_three_timeout
             assert sim.now - began <= 3 * T, f"seed {seed}: {sim.now - began:.2f} s"
 
 
+@pytest.mark.thorough
 async def test_v6_a_lagging_member_catches_up_while_writes_go_on() -> None:
     config = Config(snapshot_policy=SnapshotPolicy.LogsSinceLast(50), max_in_snapshot_log_to_keep=0, purge_batch_size=1)
     async with Simulation(seed=1, nodes=3, config=config) as sim:
@@ -106,6 +108,7 @@ async def test_v8_a_follower_that_hears_and_never_answers_delays_nobody() -> Non
         assert max(slowest, sim.now - began) < 0.1, "one heartbeat interval"
 
 
+@pytest.mark.thorough
 async def test_v9_a_removed_node_that_goes_on_does_not_stop_writes() -> None:
     async with Simulation(seed=4, nodes=4) as sim:
         leader = await sim.settle()
@@ -128,6 +131,7 @@ async def test_v9_a_removed_node_that_goes_on_does_not_stop_writes() -> None:
 
 
 @pytest.mark.parametrize("fault", ["cut", "hung_disk", "crash", "pause"])
+@pytest.mark.thorough(unless="cut")
 async def test_v10_every_call_ends_in_its_time(fault: str) -> None:
     async with Simulation(seed=5, nodes=3) as sim:
         leader = await sim.leader()
@@ -155,6 +159,7 @@ async def test_v10_every_call_ends_in_its_time(fault: str) -> None:
         await raft.shutdown()
 
 
+@pytest.mark.thorough
 async def test_v11_without_faults_nobody_is_elected_after_the_first() -> None:
     async with Simulation(seed=6, nodes=5) as sim:
         await sim.leader()
@@ -174,6 +179,7 @@ async def test_v12_a_quick_restart_causes_at_most_one_election(who: str) -> None
         assert sim.trace.coverage["election.won"] - 1 == (1 if who == "leader" else 0)
 
 
+@pytest.mark.thorough
 def test_v3_a_quorum_serves_while_the_other_nodes_stay_broken() -> None:
     """Runs seeds in which the nodes outside one quorum stay down, cannot send, or cannot receive."""
     from raftkit_core.testing.simulation.runtime_scenario import plan

@@ -27,7 +27,7 @@ def test_every_mutant_has_a_recorded_seed_or_test() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", sorted(TESTED))
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough
 def test_mutants_without_a_seed_are_found_by_their_test(mutant: str) -> None:
     here = Path(__file__).parent
     command = [
@@ -63,6 +63,7 @@ QUICK = [each.id for each in countable() if each.ring == "engine" and RECORDS[ea
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", QUICK[::3])
+@pytest.mark.thorough(keep_one_in=4)
 def test_simulator_finds_mutant(mutant: str) -> None:
     """Tests every third mutant of the engine harness; ``python tests/selftest --ci`` tests all of both harnesses."""
     record = RECORDS[mutant]

@@ -21,6 +21,7 @@ print([run_seed(*run[:2], seconds=run[2]).trace_hash for run in runs])
 """
 
 
+@pytest.mark.thorough
 def test_one_seed_gives_one_trace_in_every_process() -> None:
     """The two processes have different hash seeds and object addresses (rule S30)."""
     seeds = ["3", "5", "11"]
@@ -37,7 +38,7 @@ def test_one_seed_gives_one_trace_in_every_process() -> None:
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough
 def test_a_run_of_every_profile_finds_nothing(profile: str) -> None:
     report = run_seed(1, profile, seconds=5.0)
     assert report.violation is None
@@ -45,6 +46,7 @@ def test_a_run_of_every_profile_finds_nothing(profile: str) -> None:
     assert report.undecided == 0
 
 
+@pytest.mark.thorough
 def test_a_saved_scenario_can_be_run_again() -> None:
     scenario = plan(2, "swarm", seconds=3.0)
     kept = msgspec.json.decode(msgspec.json.encode(scenario), type=RuntimeScenario)

@@ -60,6 +60,7 @@ def test_the_best_scenario_so_far_is_returned_at_the_deadline() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ring", sorted(HARNESSES))
+@pytest.mark.thorough(unless="engine")
 def test_a_scenario_saved_as_text_loads_and_replays_unchanged(ring: str) -> None:
     given = HARNESSES[ring].plan(5, seconds=2.0)
     text = to_text(given)
@@ -115,7 +116,7 @@ def test_parallel_runs_give_the_same_result() -> None:
         ("runtime", "answered-when-appended"),
     ],
 )
-@pytest.mark.thorough(keep_one_in=2)
+@pytest.mark.thorough
 def test_real_failures_shrink_in_few_runs_and_still_need_the_planted_bug(ring: str, mutant: str) -> None:
     profile, seconds = load()[mutant].profile, HARNESSES[ring].seconds
     seed = finding_seed(ring, mutant, profile, seconds)
@@ -139,6 +140,7 @@ def test_a_single_node_and_an_early_end_are_no_violation(ring: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ring", sorted(HARNESSES))
+@pytest.mark.thorough(unless="engine")
 def test_the_saved_test_fails_with_the_bug_and_names_what_is_wrong(ring: str) -> None:
     mutant = {"engine": "commit-minus-one", "runtime": "vote-left-out-of-the-batch"}[ring]
     seed = finding_seed(ring, mutant, "mixed", 3.0)

@@ -48,6 +48,7 @@ async def test_only_one_process_remains_when_a_node_returns_while_its_copy_runs(
 
 
 @pytest.mark.claim("fault-D20")
+@pytest.mark.thorough
 async def test_a_copy_that_lacks_what_its_original_acknowledges_retires_their_store() -> None:
     async with Simulation(seed=2) as sim:
         leader, node = await with_a_follower(sim)
@@ -60,6 +61,7 @@ async def test_a_copy_that_lacks_what_its_original_acknowledges_retires_their_st
         sim.check()
 
 
+@pytest.mark.thorough
 async def test_two_running_processes_of_one_store_are_a_violation() -> None:
     with applied("copy-gets-votes"):
         async with Simulation(seed=3) as sim:

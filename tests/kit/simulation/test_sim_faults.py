@@ -176,6 +176,7 @@ async def test_held_responses_arrive_late_and_change_nothing() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_damaged_frames_end_connections_and_change_nothing() -> None:
     async with Simulation(seed=6, nodes=3) as sim:
         await sim.settle()

@@ -56,6 +56,7 @@ async def test_a_difference_between_releases_side_by_side_is_noticed(planted: st
                 sim.check()
 
 
+@pytest.mark.thorough
 def test_a_run_with_upgrades_and_rollbacks_raises_the_level_without_a_violation() -> None:
     report = run_seed(0, "upgrades", seconds=5.0)
     assert report.violation is None

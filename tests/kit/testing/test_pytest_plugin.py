@@ -27,6 +27,7 @@ def _run(pytester: pytest.Pytester, *arguments: str) -> pytest.RunResult:
     return pytester.runpytest_inprocess("-p", "no:cacheprovider", "-W", "error", *arguments)
 
 
+@pytest.mark.thorough
 def test_the_cases_of_a_kit_run_without_any_other_plugin(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(KIT)
     result = _run(pytester)
@@ -38,6 +39,7 @@ def test_the_cases_of_a_kit_run_without_any_other_plugin(pytester: pytest.Pytest
     assert "failed" not in outcomes
 
 
+@pytest.mark.thorough
 def test_the_list_of_what_was_not_shown_can_be_turned_off(pytester):
     pytester.makepyfile(KIT)
     assert "not shown" in _run(pytester, "-k", "test_l7").stdout.str()
@@ -45,6 +47,7 @@ def test_the_list_of_what_was_not_shown_can_be_turned_off(pytester):
 
 
 @pytest.mark.parametrize(("seconds", "is_told"), [(0, True), (600, False)])
+@pytest.mark.thorough
 def test_a_long_simulation_says_so_past_the_capture(pytester, seconds, is_told):
     pytester.makepyfile(f"""
         from raftkit_core.testing import pytest_plugin
@@ -108,6 +111,7 @@ def test_plain():
 """
 
 
+@pytest.mark.thorough
 def test_the_summary_says_which_checks_the_clusters_have_made(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(CLUSTERS)
     _run(pytester).stdout.fnmatch_lines(["log: * in 2 of 2 tests", "linearizability: 2 operations * in 1 of 2 tests"])
@@ -115,6 +119,7 @@ def test_the_summary_says_which_checks_the_clusters_have_made(pytester: pytest.P
     assert "simulated clusters" not in _run(pytester, "-k", "plain").stdout.str()
 
 
+@pytest.mark.thorough
 def test_the_plugin_imports_nothing_until_a_kit_is_found() -> None:
     program = (
         "import pytest, sys; before = set(sys.modules); import raftkit_core.testing.pytest_plugin;"

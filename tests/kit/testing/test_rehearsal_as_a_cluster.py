@@ -86,6 +86,7 @@ class Site(Replicated, name="site/1", run_on="leader"):
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
+@pytest.mark.thorough
 async def test_a_rehearsal_warns_of_just_the_calls_that_a_cluster_refuses():
     calls = [("store", bytes(size), []) for size in range(MIB - 40, MIB, 3)]
     calls += [("store", b"", [{"id": 1}] * count) for count in (500, 5000)]

@@ -128,6 +128,7 @@ def test_the_alerts_that_the_operators_pages_name_exist():
 
 @pytest.mark.slow
 @needs_promtool
+@pytest.mark.thorough
 def test_each_fault_fires_its_alert_and_no_other(tmp_path):
     def case(alerts, changes):
         series = [

@@ -76,6 +76,7 @@ class SlowSnapshots(KvStateMachine):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="curl or jq is not installed")
+@pytest.mark.thorough
 async def test_the_example_downloads_the_snapshot_that_it_has_asked_for(tmp_path) -> None:
     block = PAGE.read_text().partition("### Snapshots and events")[2].partition("$ curl 'http")[0]
     commands = re.findall(r"(?m)^\$ (.*(?:\n    .*)*)", block)

@@ -72,6 +72,7 @@ class Host:
         await eventually(lambda: f"group {group} has stopped" in self.output())
 
 
+@pytest.mark.thorough
 async def test_a_failed_disk_stops_only_its_group_and_the_last_one_ends_the_program(tmp_path):
     host = Host(tmp_path)
     with host.running() as process:

@@ -79,6 +79,7 @@ def test_the_page_and_its_example_have_the_files_and_diffs_that_these_tests_appl
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_missing_sync_fails_the_cases_of_its_clause(package: Package) -> None:
     package.apply(DIFFS[0])
     cases = ["test_l2_a_vote_survives_a_power_loss", "test_l2_entries_survive_a_power_loss"]
@@ -95,6 +96,7 @@ def test_a_missing_sync_fails_the_cases_of_its_clause(package: Package) -> None:
         pytest.param((), id="whole kit", marks=pytest.mark.process),
     ],
 )
+@pytest.mark.thorough
 def test_the_option_works_and_the_kit_passes_with_it(package: Package, selection: tuple[str, ...]) -> None:
     package.apply(DIFFS[1])
     for path, text in FILES.items():

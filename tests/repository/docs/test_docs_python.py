@@ -73,10 +73,12 @@ RUN_ONCE = [block for block in PYTHON if block is not QUICKSTART]
 
 
 @pytest.mark.parametrize("program", [text for _, text in RUN_ONCE], ids=[where for where, _ in RUN_ONCE])
+@pytest.mark.thorough(keep_one_in=7)
 def test_the_block_runs(program: str, tmp_path: Path) -> None:
     run_as_described(program, tmp_path)
 
 
+@pytest.mark.thorough
 def test_the_program_of_the_quickstart_counts_on_after_a_restart(tmp_path: Path) -> None:
     program = with_free_ports(QUICKSTART[1])
     for counts in ((10, 20, 30), (40, 50, 60)):

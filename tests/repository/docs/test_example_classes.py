@@ -16,6 +16,7 @@ LINKED = sorted({name for page in PAGES for name in re.findall(r"\(\.\./examples
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_examples_pass(tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(saved_files()["library.py"])
     for name in LINKED:

@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = ROOT / "docs" / "examples"
 
 
+@pytest.mark.thorough
 def test_the_bank_and_the_box_office_are_tested_under_faults(tmp_path: Path) -> None:
     shutil.copytree(EXAMPLES / "boxoffice/src/boxoffice", tmp_path / "boxoffice")
     shutil.copy(EXAMPLES / "boxoffice/tests/test_office.py", tmp_path)

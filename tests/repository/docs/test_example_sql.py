@@ -58,6 +58,7 @@ def check_kit(only):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_some_quick_cases_of_the_kit_pass(example):
     quick = ("test_m2_a_refusal", "test_m2_a_batch", "test_m2_entries", "test_m2_there", "test_m4_a_restored")
     check_kit(lambda name: name.startswith(quick))

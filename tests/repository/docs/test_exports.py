@@ -52,6 +52,7 @@ def without_a_reason(exports):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_every_exported_name_has_a_reason():
     assert without_a_reason(list(python_api.public_names())) == []
 

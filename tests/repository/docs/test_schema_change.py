@@ -105,6 +105,7 @@ async def offline(cluster, node_id, *words):
     assert await process.wait() == 0
 
 
+@pytest.mark.thorough
 async def test_a_column_is_added_node_by_node_under_load(release, tmp_path):
     old, new = release("ledger_old"), release("ledger_new", *edits_of_the_page(), BY_LEVEL)
     deposits = 0
@@ -181,6 +182,7 @@ async def test_a_column_is_added_node_by_node_under_load(release, tmp_path):
             await cluster.stop(node_id)
 
 
+@pytest.mark.thorough
 async def test_a_migration_in_open_is_explained_and_can_be_undone(release, tmp_path, caplog):
     old, early = release("ledger_old"), release("ledger_early", *edits_of_the_page(), TOO_EARLY)
 
@@ -202,6 +204,7 @@ async def test_a_migration_in_open_is_explained_and_can_be_undone(release, tmp_p
         await eventually(lambda: is_in("healthy"))
 
 
+@pytest.mark.thorough
 async def test_a_snapshot_of_newer_code_is_not_called_damaged(release, tmp_path):
     old, early = release("ledger_old"), release("ledger_early", *edits_of_the_page(), TOO_EARLY)
     async with in_folders(tmp_path, 1, state_machine=early.make, hold_levels=True) as cluster:

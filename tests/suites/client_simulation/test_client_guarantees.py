@@ -92,6 +92,7 @@ def test_only_a_client_that_never_reached_a_node_fails_at_once_where_nothing_lis
 
 
 @pytest.mark.parametrize("first", ["read", "write", "watch"])
+@pytest.mark.thorough(keep_one_in=2)
 def test_calls_get_past_many_forgotten_connections(kind, first):
     async def scene(world, host):
         async with kind([host.url], timeout=2) as client:
@@ -145,6 +146,7 @@ def test_a_slow_query_may_take_most_of_the_timeout_at_the_only_endpoint(descendi
 
 
 @pytest.mark.parametrize("sync_seconds", [0.05, 2])
+@pytest.mark.thorough(keep_one_in=2)
 def test_the_stop_of_a_sole_member_leaves_no_unknown_outcome(kind, sync_seconds):
     async def scene(world, host):
         written = set()
@@ -186,6 +188,7 @@ def test_a_write_that_crosses_the_close_of_its_connection_is_repeated(kind):
     simulate(scene)
 
 
+@pytest.mark.thorough
 def test_a_rolling_restart_behind_the_balancer_costs_no_error(kind):
     async def scene(world, _):
         async def write(key):

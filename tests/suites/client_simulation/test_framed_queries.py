@@ -32,6 +32,7 @@ class CountingClient(Client):
 
 
 @pytest.mark.parametrize("is_direct", [True, False])
+@pytest.mark.thorough(unless="True")
 def test_concurrent_queries_at_a_follower_share_frames_and_see_every_write(monkeypatch, is_direct):
     async def scene(world, leader):
         follower = next(host for host in world.cluster.members if host is not leader)
@@ -46,6 +47,7 @@ def test_concurrent_queries_at_a_follower_share_frames_and_see_every_write(monke
     simulate(scene, 3, WORKSHOP)
 
 
+@pytest.mark.thorough
 def test_a_stale_query_passes_writes_and_queries_that_wait_for_a_quorum():
     async def scene(world, leader):
         async with CountingClient([leader.url], discover=False, timeout=1) as client:
@@ -80,6 +82,7 @@ def test_a_query_that_reads_the_time_of_an_idle_cluster_gets_the_current_one():
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "lease"])
+@pytest.mark.thorough(unless="lease")
 def test_a_lone_query_at_the_leader_needs_no_task(monkeypatch, consistency):
     async def scene(world, leader):
         async with CountingClient([leader.url], discover=False) as client:
@@ -95,6 +98,7 @@ def test_a_lone_query_at_the_leader_needs_no_task(monkeypatch, consistency):
 
 
 @pytest.mark.parametrize("is_direct", [True, False])
+@pytest.mark.thorough(unless="False")
 def test_a_query_is_counted_once_even_if_it_reads_the_time(monkeypatch, is_direct):
     async def scene(world, leader):
         async with CountingClient([leader.url], discover=False) as client:
@@ -134,6 +138,7 @@ def test_a_late_response_may_take_most_of_the_timeout_at_the_only_endpoint():
     simulate(scene, 1, WORKSHOP)
 
 
+@pytest.mark.thorough
 def test_a_node_that_refuses_queries_in_frames_is_seldom_asked_again(monkeypatch):
     refused = set()
 

@@ -60,6 +60,7 @@ async def cut_off(cluster, seconds, then):
     await asyncio.sleep(then)
 
 
+@pytest.mark.thorough
 def test_a_healthy_cluster_logs_nothing_even_if_callers_wait_for_locks(play):
     async def scene(cluster, client):
         async def hold():
@@ -74,6 +75,7 @@ def test_a_healthy_cluster_logs_nothing_even_if_callers_wait_for_locks(play):
     assert play(scene) == []
 
 
+@pytest.mark.thorough
 def test_a_partition_leaves_two_lines_on_each_side(play):
     async def scene(cluster, client):
         await cut_off(cluster, 40, 10)
@@ -86,6 +88,7 @@ def test_a_partition_leaves_two_lines_on_each_side(play):
     assert led.startswith("node n3 has a leader again")
 
 
+@pytest.mark.thorough
 def test_a_flapping_link_does_not_flood_the_log(play):
     async def scene(cluster, client):
         for _ in range(12):
@@ -96,6 +99,7 @@ def test_a_flapping_link_does_not_flood_the_log(play):
 
 
 @pytest.mark.parametrize("cause", ["the disk", "replication", "the state machine"])
+@pytest.mark.thorough(unless="the state machine")
 def test_slow_requests_leave_one_line_with_the_cause(play, cause):
     async def scene(cluster, client):
         if cause == "the state machine":
@@ -113,6 +117,7 @@ def test_slow_requests_leave_one_line_with_the_cause(play, cause):
     assert "secret" not in line
 
 
+@pytest.mark.thorough
 def test_an_overload_has_a_beginning_and_an_end(play):
     async def scene(cluster, client):
         BOTTLENECKS["apply"].narrow(cluster)
@@ -128,6 +133,7 @@ def test_an_overload_has_a_beginning_and_an_end(play):
 
 
 @pytest.mark.parametrize(("callers", "lines"), [(4, 0), (30, 2)])
+@pytest.mark.thorough
 def test_an_overload_without_a_refusal_is_logged_too(play, callers, lines):
     async def call(client, number):
         await asyncio.sleep(number / 7)
@@ -144,6 +150,7 @@ def test_an_overload_without_a_refusal_is_logged_too(play, callers, lines):
     assert all(re.search("delays requests.* most are of anyone|no longer", line) for line in found)
 
 
+@pytest.mark.thorough
 def test_the_probes_of_a_client_are_not_counted(play):
     async def scene(cluster, client):
         for _ in range(8):
@@ -161,6 +168,7 @@ async def troubles_of(cluster):
 
 
 @pytest.mark.parametrize("what", ["leases", "sessions", "writes in sessions", "lock requests"])
+@pytest.mark.thorough(unless="leases")
 def test_a_reached_limit_is_logged_and_makes_the_cluster_degraded(play, monkeypatch, what):
     monkeypatch.setattr(run, "Config", lambda: Config(max_leases=1))
 
@@ -215,6 +223,7 @@ def test_queries_of_a_class_are_counted_once_whichever_way_they_take(play):
     play(scene, "class")
 
 
+@pytest.mark.thorough
 def test_the_series_of_a_removed_member_go_away(play):
     async def scene(cluster, client):
         assert 'peer="n3"' in await page_of(cluster.leader)

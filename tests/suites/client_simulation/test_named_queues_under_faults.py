@@ -57,6 +57,7 @@ def judged(plan):
 
 
 @pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.thorough
 def test_producers_and_workers_agree_with_the_model(seed):
     violations, covered = judged(QueuePlan(seed))
     assert not violations, "\n".join(violations.values())

@@ -67,12 +67,14 @@ def test_a_writer_is_alone_and_is_not_starved(seed):
     play(seed, semaphore if seed % 2 else lock)
 
 
+@pytest.mark.thorough
 def test_readers_that_ignore_a_writers_limit_are_found(monkeypatch):
     monkeypatch.setattr(state.Line, "has_room_for", lambda queue, record: len(queue.held) < record.capacity)
     with pytest.raises(AssertionError, match="not alone"):
         play(1)
 
 
+@pytest.mark.thorough
 def test_readers_that_overtake_a_writer_are_found(monkeypatch):
     grant = state.LockTable.grant
 

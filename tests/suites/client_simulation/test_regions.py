@@ -113,7 +113,7 @@ async def first_write(client):
                 return await client.kv_put("key", b"")
 
 
-@pytest.mark.thorough(unless="-[12]$")
+@pytest.mark.thorough(unless=r"^1\.5-settings1-100-1$")
 @pytest.mark.parametrize("seed", range(1, 21))
 @pytest.mark.parametrize(("round_trip", "settings", "seconds"), [(0.3, {}, 20), (1.5, SLOW_LINKS, 100)])
 def test_the_survivors_elect_a_leader_at_the_longest_allowed_round_trip(far, round_trip, settings, seconds, seed):
@@ -144,6 +144,7 @@ def test_a_write_does_not_wait_for_the_whole_dial_to_a_leader_that_hangs(far):
     ("between_followers", "text"),
     [(0.29, "at most 290 ms"), (0.4, "between n2 and n3 takes 400 ms"), (100, "n3 cannot connect to n2")],
 )
+@pytest.mark.thorough(unless="100-n3 cannot connect to n2")
 def test_the_doctor_looks_at_the_link_between_followers(far, between_followers, text):
     async def main(world):
         world.network.separate(["n2"], ["n3"], between_followers)
@@ -155,6 +156,7 @@ def test_the_doctor_looks_at_the_link_between_followers(far, between_followers, 
     assert ("election_timeout_min_ms" in (finding.hint or "")) == (between_followers > 0.3)
 
 
+@pytest.mark.thorough
 def test_the_doctor_names_a_voter_whose_links_it_could_not_measure(far):
     async def main(world):
         await world.stop("n3")
@@ -175,6 +177,7 @@ async def longest_write_during(world, host, operation):
 
 
 @pytest.mark.parametrize(("host", "stops"), [("n1", False), ("n2", False), ("n3", False), ("n2", True), ("n3", True)])
+@pytest.mark.thorough(unless="n1-False")
 def test_the_first_transfer_delays_a_write_by_five_round_trips_at_most(far, host, stops):
     async def main(world):
         operation = world.stop("n1") if stops else world.rafts["n1"].admin.transfer_leader("n2")
@@ -184,6 +187,7 @@ def test_the_first_transfer_delays_a_write_by_five_round_trips_at_most(far, host
 
 
 @pytest.mark.parametrize(("column", "host"), [(0, "n1"), (1, "n3")])
+@pytest.mark.thorough
 def test_the_round_trips_of_the_manual(far, column, host):
     async def main(world):
         async with world.client(host, host, *NODES) as client:
@@ -212,6 +216,7 @@ def test_the_round_trips_of_the_manual(far, column, host):
 
 @pytest.mark.parametrize("discover", [True, False])
 @pytest.mark.parametrize(("round_trip", "wanted"), [(0.1, "n3"), (0.002, "n1")])
+@pytest.mark.thorough
 def test_a_client_returns_to_its_first_node_only_if_that_is_clearly_nearer(far, round_trip, wanted, discover):
     async def main(world):
         async def node_after(writes):
@@ -230,6 +235,7 @@ def test_a_client_returns_to_its_first_node_only_if_that_is_clearly_nearer(far, 
     far(main, round_trip, **SLOW_LINKS)
 
 
+@pytest.mark.thorough
 def test_a_client_does_not_return_to_a_near_node_that_is_not_ready(far):
     async def main(world):
         async with world.client("n3", "n3", "n1", "n2") as client:
@@ -247,7 +253,7 @@ def test_a_client_does_not_return_to_a_near_node_that_is_not_ready(far):
 
 @pytest.mark.parametrize("nodes", [NODES, ["n1"]], ids=["three endpoints", "one"])
 @pytest.mark.parametrize("call", ["list", "get", "gets", "get over a WebSocket", "write in a frame", "write by POST"])
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough(unless="^write by POST-three endpoints$")
 def test_a_transfer_that_needs_most_of_the_timeout_is_made_once(far, call, nodes, monkeypatch):
     size = 200_000 if "frame" in call else 900_000
     if "WebSocket" in call:
@@ -279,6 +285,7 @@ def test_a_transfer_that_needs_most_of_the_timeout_is_made_once(far, call, nodes
 
 
 @pytest.mark.parametrize("call", ["kv_list", "kv_get"])
+@pytest.mark.thorough
 def test_a_download_that_stops_is_given_up_after_its_share(far, call):
     async def main(world):
         async with world.client("app", *NODES) as client:
@@ -292,7 +299,7 @@ def test_a_download_that_stops_is_given_up_after_its_share(far, call):
 
 @pytest.mark.parametrize("fault", ["none", "reset", "silence"])
 @pytest.mark.parametrize("round_trip", [0.02, 0.4])
-@pytest.mark.thorough(only="0.02")
+@pytest.mark.thorough
 def test_a_write_whose_retries_are_armed_late_ends_as_if_they_were_armed_at_once(far, round_trip, fault, monkeypatch):
     async def write(world):
         async with world.client("app", *NODES, retry_writes=True) as client:
@@ -317,6 +324,7 @@ def test_a_write_whose_retries_are_armed_late_ends_as_if_they_were_armed_at_once
     far(main, 0)
 
 
+@pytest.mark.thorough
 def test_a_refusal_on_a_new_connection_ends_the_wait_on_a_dead_one(far):
     async def main(world):
         async with world.client("app", "n1", discover=False) as client:

@@ -59,6 +59,7 @@ async def unanswered(world, leader, *calls):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "freeze", "partition", "disk"])
+@pytest.mark.thorough(unless="partition")
 def test_commands_outlast_their_leader(fault):
     async def scene(world, leader):
         async with client_of(leader) as client:
@@ -88,6 +89,7 @@ def test_commands_outlast_their_leader(fault):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_more_http_requests_than_connections_outlast_a_frozen_leader():
     async def scene(world, leader):
         async with client_of(leader, timeout=10) as client:
@@ -132,6 +134,7 @@ def test_only_the_option_recovers_the_lost_results_of_key_writes(retries):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["leader", "follower", "embedded"])
+@pytest.mark.thorough(unless="embedded")
 def test_a_slow_write_gets_a_result_that_is_too_large_to_remember(way):
     async def scene(world, leader):
         host = leader if way == "leader" else others(world, leader)[0]

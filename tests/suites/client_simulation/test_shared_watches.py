@@ -180,6 +180,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.thorough(unless="rights are not checked")
 def test_a_planted_bug_is_found(tmp_path, writes, monkeypatch, bug):
     monkeypatch.setattr(*BUGS[bug], raising=False)
     with pytest.raises(AssertionError):

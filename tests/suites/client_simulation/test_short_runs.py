@@ -157,6 +157,7 @@ def test_a_run_depends_only_on_its_seed():
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_short_runs(monkeypatch):
     frames, send = [], DirectLink.send
     monkeypatch.setattr(DirectLink, "send", lambda link, frame: frames.append(frame) or send(link, frame))
@@ -188,6 +189,7 @@ def test_short_runs(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 5])
+@pytest.mark.thorough
 def test_short_runs_on_channels(monkeypatch, seed):
     def with_faults():
         plan = Plan(seed)
@@ -229,6 +231,6 @@ def test_each_planted_fault_has_seeds_whose_plans_can_find_it():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [776642361, 560867125, 750824112])
-@pytest.mark.thorough(unless="776642361")
+@pytest.mark.thorough
 def test_a_write_that_a_deploy_has_held_up_is_repeated_until_its_deadline(seed):
     assert judge(play(LeaderPlan(seed)))[0] == {}

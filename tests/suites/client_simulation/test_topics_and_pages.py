@@ -45,16 +45,19 @@ class TopicPlan:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough
 def test_subscribers_and_pages_keep_their_promises(seed):
     report = run(TopicPlan(seed), on_channels=seed % 2 == 1)
     assert not report.violations, str(report)
 
 
+@pytest.mark.thorough
 def test_a_subscription_of_a_client_outlasts_the_shutdown_of_its_last_node():
     report = run(TopicPlan(337901573), on_channels=True)
     assert not report.violations, str(report)
 
 
+@pytest.mark.thorough
 def test_a_recovery_may_keep_the_first_attempt_of_a_message_and_lose_its_retry():
     report = run(TopicPlan(833237501), on_channels=True)
     assert not report.violations, str(report)

@@ -74,6 +74,7 @@ def played(seed):
 
 
 @pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.thorough
 def test_each_command_is_applied_once_and_in_order_or_reported(seed):
     stored, errors = played(seed)
     for writer, outcomes in errors.items():

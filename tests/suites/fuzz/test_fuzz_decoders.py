@@ -55,6 +55,7 @@ def test_valid_inputs_are_accepted(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.claim("threat-N9", "threat-T10")
 @pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.thorough(keep_one_in=6)
 def test_decoders_raise_only_typed_errors(name: str) -> None:
     """Inputs that are made to break a parser, or damaged in transit, cause only the typed error (threats T10, N9)."""
     refused, accepted = run(name, TARGETS[name], range(SHARE))

@@ -41,6 +41,7 @@ def test_a_changed_file_is_refused_or_gives_the_same_log(seeds, tmp_path):
 
 
 @SEEDS
+@pytest.mark.thorough
 def test_nonsense_with_right_checksums_causes_only_typed_errors(seeds, tmp_path, monkeypatch):
     def change_one(encode, number):
         """Return an ``encode`` whose result is changed at one of its calls."""

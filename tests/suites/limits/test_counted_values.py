@@ -42,6 +42,7 @@ def counts(document):
 
 @pytest.mark.slow
 @given(documents, st.sampled_from([None, 1]))
+@pytest.mark.thorough
 def test_both_formats_accept_exactly_what_the_settings_allow(inner, indent):
     document = [inner, []]
     values, objects = counts(document)

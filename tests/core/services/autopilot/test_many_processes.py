@@ -43,6 +43,7 @@ async def deploy(cluster, node, pause, **tags):
 
 
 @pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.thorough
 async def test_ten_nodes_are_deployed_in_any_order(seed):
     random = Random(seed)
     async with piloted(10, zones="".join(random.choices("aabc", k=10)), machine=Shop) as cluster:
@@ -53,6 +54,7 @@ async def test_ten_nodes_are_deployed_in_any_order(seed):
             assert await WithNotes(cluster.raft(node)).sell() == sales
 
 
+@pytest.mark.thorough
 async def test_the_last_old_voter_may_stop_only_if_no_old_replica_would():
     async with piloted(machine=Shop) as cluster:
         await cluster.join("n4", vote="never")

@@ -101,6 +101,7 @@ async def test_three_new_nodes_behind_a_partition_wait_and_join_once_it_heals() 
         await cluster.becomes("n1 n2 n3", "n4 n5 n6")
 
 
+@pytest.mark.thorough
 async def test_scaling_up_and_down_with_goal_three_makes_standbys_and_hands_their_votes_back() -> None:
     async with piloted(5) as cluster:
         await cluster.becomes("n1 n2 n3", "n4 n5")
@@ -130,6 +131,7 @@ async def test_scaling_down_with_goal_five_keeps_five_voters_and_advises_a_lower
 
 
 @pytest.mark.parametrize("how", ["stop", "kill"])
+@pytest.mark.thorough(unless="stop")
 async def test_instances_replaced_under_new_ids_are_swapped_and_the_quorum_never_grows(how: str) -> None:
     async with piloted() as cluster:
         await cluster.pilot(replace_after_ms=2000)
@@ -220,6 +222,7 @@ async def test_a_forgotten_node_is_admitted_again_with_its_data() -> None:
 
 
 @pytest.mark.parametrize("removed", ["n3", "n4"])
+@pytest.mark.thorough(unless="^n3$")
 async def test_a_removed_node_that_still_runs_is_refused_until_an_operator_adds_it(removed: str) -> None:
     async with piloted(4) as cluster:
         admin = cluster.raft("n1").admin

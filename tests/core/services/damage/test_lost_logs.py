@@ -42,7 +42,7 @@ DELETIONS = {
 
 
 @pytest.mark.parametrize("deleted", DELETIONS)
-@pytest.mark.thorough(unless="^(data folder|database)$")
+@pytest.mark.thorough(unless="^data folder$")
 async def test_a_leader_without_a_log_transfers_the_leadership_and_acknowledges_nothing(tmp_path, deleted):
     storage, delete = DELETIONS[deleted]
     async with in_folders(tmp_path, storage=storage) as cluster:

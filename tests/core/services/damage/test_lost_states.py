@@ -35,6 +35,7 @@ async def check_restart(cluster):
 
 
 @pytest.mark.parametrize("had", ["the whole log", "a snapshot", "neither"])
+@pytest.mark.thorough(unless="neither")
 async def test_all_writes_survive_the_loss(tmp_path, had):
     async with sole_node(tmp_path) as cluster:
         raft = cluster.rafts["n1"]

@@ -47,7 +47,7 @@ async def refusal(cluster, node_id, **options):
 
 
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db"])
-@pytest.mark.thorough(only="sqlite")
+@pytest.mark.thorough
 async def test_a_damaged_node_moves_its_own_data_whole_and_regains_its_vote(tmp_path, storage):
     async with piloted(tmp_path, storage=storage) as cluster:
         await cluster.write(50)
@@ -67,7 +67,7 @@ async def test_a_damaged_node_moves_its_own_data_whole_and_regains_its_vote(tmp_
 
 
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db", None])
-@pytest.mark.thorough(only="None")
+@pytest.mark.thorough(unless="^segments:log$")
 async def test_damage_in_the_log_lets_a_node_rejoin(tmp_path, storage):
     async with piloted(tmp_path, storage=storage) as cluster:
         await cluster.write(50)
@@ -95,6 +95,7 @@ async def test_a_missing_snapshot_is_damage_only_if_the_node_had_one_there(tmp_p
             assert "by itself" not in await refusal(cluster, "n2", options={"state_machine": "kv"})
 
 
+@pytest.mark.thorough
 async def test_of_two_damaged_nodes_neither_sets_its_data_aside(tmp_path):
     async with piloted(tmp_path) as cluster:
         await cluster.write(50)
@@ -104,6 +105,7 @@ async def test_of_two_damaged_nodes_neither_sets_its_data_aside(tmp_path):
             assert "does not rejoin by itself, because no leader answers" in hint
 
 
+@pytest.mark.thorough
 async def test_a_peer_with_unrepaired_damage_does_not_count_for_the_quorum(tmp_path):
     async with piloted(tmp_path) as cluster:
         await cluster.write(50)
@@ -140,6 +142,7 @@ async def test_every_other_condition_keeps_the_data_in_place(tmp_path, monkeypat
         assert contents(folder / "log") == before
 
 
+@pytest.mark.thorough
 async def test_another_cluster_at_the_seeds_cannot_confirm(tmp_path):
     async with piloted(tmp_path / "former") as former:
         await former.write(50)
@@ -188,6 +191,7 @@ async def test_after_a_crash_during_the_move_the_new_store_bootstraps_no_cluster
             await raft.initialize({"n2": Node(cluster.address("n2"))})
 
 
+@pytest.mark.thorough
 async def test_a_program_with_its_own_machine_is_told_to_start_again(tmp_path):
     async with piloted(tmp_path) as cluster:
         await cluster.write(50)

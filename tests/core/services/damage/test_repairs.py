@@ -91,6 +91,7 @@ async def test_a_cut_snapshot_is_repaired_on_a_storage_that_checks_nothing(tmp_p
         assert "cut off" in damage_events(raft)[0]
 
 
+@pytest.mark.thorough
 async def test_intact_files_pass_while_the_log_grows_and_is_purged(tmp_path, checks_often):
     async with in_folders(tmp_path, max_in_snapshot_log_to_keep=0) as cluster:
         for _ in range(8):
@@ -117,7 +118,7 @@ async def test_a_repair_purges_no_further_than_it_must_and_says_how_far(tmp_path
 
 @pytest.mark.parametrize("state_machine", ["kv", "sqlite-kv"])
 @pytest.mark.parametrize("part", ["snapshot", "log"])
-@pytest.mark.thorough(unless="log-kv|snapshot-sqlite")
+@pytest.mark.thorough(unless="^log-kv$")
 async def test_a_leader_that_cannot_read_what_a_follower_needs_sends_a_new_snapshot(tmp_path, part, state_machine):
     async with in_folders(tmp_path, state_machine=state_machine) as cluster:
         await cluster.write(1)
@@ -265,6 +266,7 @@ async def test_a_truncation_does_not_read_the_damaged_entry_before_it(tmp_path):
     await storage.close()
 
 
+@pytest.mark.thorough
 async def test_without_space_for_a_snapshot_the_intact_one_serves_a_follower(tmp_path):
     async with in_folders(tmp_path, max_in_snapshot_log_to_keep=10_000) as cluster:
         await cluster.write(1)

@@ -46,6 +46,7 @@ async def test_revisions_never_repeat(tmp_path):
 
 @both_forms(Desk)
 @pytest.mark.parametrize("into", ["the same cluster", "a new one"])
+@pytest.mark.thorough(unless="the same cluster-leader")
 async def test_ids_and_fencing_tokens_never_repeat(tmp_path, kind, into):
     async def numbers(raft):
         async with raft.lock("report") as held:
@@ -166,6 +167,7 @@ async def test_the_change_feed_reports_the_break_also_after_a_restart(tmp_path, 
 
 @both_forms(Desk)
 @pytest.mark.parametrize("leader", ["the same", "a follower", "a node that was down"])
+@pytest.mark.thorough
 async def test_a_timer_has_the_time_left_that_it_had_in_the_backup(tmp_path, kind, leader):
     async with memory_cluster(machine=kind) as cluster:
         raft = await cluster.leader()
