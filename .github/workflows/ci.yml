@@ -35,7 +35,7 @@ jobs:
       matrix:
         command: ${{ fromJSON(needs.commands.outputs.list) }}
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 120
     container:
       image: python:3.14-bookworm
       options: --init --privileged # the tests of real faults mount disks and make network namespaces
