@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 @pytest.mark.parametrize("kind", [OnLeader, OnEveryNode])
 @pytest.mark.parametrize("version", [NEWEST])
+@pytest.mark.thorough
 async def test_both_releases_agree_on_the_way_up_and_back(kind, old_python, tmp_path):
     machine = f"import:awkward_values:{kind.__name__}"
     old, new = Release(old_python, machine), Release(TODAY, machine)

@@ -30,6 +30,7 @@ def failures(python, program, folder):
 
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize("version", [NEWEST])
+@pytest.mark.thorough(unless="development mode")
 def test_every_step_works_today(version, program, tmp_path):
     assert failures(sys.executable, program, tmp_path) == {}
 

@@ -24,6 +24,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.thorough
 async def test_older_voters_elect_a_learner_after_an_abandoned_promotion(version, old_python, tmp_path):
     async def append(node_id, leader_id, kind, payload):
         log = SegmentLogStorage(cluster.nodes[node_id].folder / "log")

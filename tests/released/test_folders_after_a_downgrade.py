@@ -32,6 +32,7 @@ asyncio.run(live())
 
 @pytest.mark.parametrize(("storage", "machine"), [("segments:log", "kv"), ("sqlite:raft.db", "sqlite-kv")])
 @pytest.mark.parametrize("version", RELEASES_ON_SEGMENTS)
+@pytest.mark.thorough(only="sqlite")
 def test_each_version_finds_all_that_the_other_has_written(storage, machine, old_python, tmp_path):
     old, new = old_python, sys.executable
     store = ("--id", "n1", "--data-dir", "n1", "--storage", storage, "--state-machine", machine)

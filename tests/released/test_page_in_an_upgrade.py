@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.released, pytest.mark.skipif(browser.missing() is not 
 
 
 @pytest.mark.parametrize("version", [NEWEST])
+@pytest.mark.thorough
 async def test_the_page_shows_older_nodes_and_the_answers_of_one(version, old_python, tmp_path):
     async with driven_page() as page:
         with started(tmp_path, Release(TODAY), Release(old_python), Release(old_python), storage=SEGMENTS) as cluster:

@@ -26,6 +26,7 @@ async def restart_all(cluster, release):
 
 @pytest.mark.parametrize("version", [NEWEST])
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
+@pytest.mark.thorough
 async def test_restored_keys_and_locks_start_under_an_older_release(old_python, machine, tmp_path):
     with started(tmp_path, *[Release(TODAY, machine)] * 3, storage=SEGMENTS) as cluster:
         await cluster.agreed()
@@ -43,6 +44,7 @@ async def test_restored_keys_and_locks_start_under_an_older_release(old_python, 
 
 
 @pytest.mark.parametrize("version", [NEWEST])
+@pytest.mark.thorough
 async def test_an_older_release_refuses_a_cursor_from_before_the_restore(old_python, tmp_path):
     machine = "import:restored_notes:Notes"
 

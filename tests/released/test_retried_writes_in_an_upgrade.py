@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("version", [NEWEST])
+@pytest.mark.thorough
 async def test_writes_survive_old_and_new_leaders(old_python, tmp_path):
     old = Release(old_python)
     with started(tmp_path, old, old, old) as cluster:

@@ -68,7 +68,7 @@ def texts_that_differ(found):
     return {call: (each, found[call]) for call, each in plain.items() if each != found[call]}
 
 
-@pytest.mark.thorough(only=" of ")
+@pytest.mark.thorough(unless="-Client$")
 @pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize("version", [NEWEST])
 def test_accepted_calls_give_equal_results_and_text_is_text(version, old_python, run):

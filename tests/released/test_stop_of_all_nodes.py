@@ -26,6 +26,7 @@ asyncio.run(write())
 
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
 @pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.thorough(only="sqlite")
 async def test_two_nodes_serve_all_data_and_the_third_catches_up(version, old_python, machine, tmp_path):
     with started(tmp_path, *[Release(old_python, machine)] * 3, storage=storage_of(version)) as cluster:
         await ready(cluster)
