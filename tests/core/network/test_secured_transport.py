@@ -187,7 +187,7 @@ async def test_the_start_line_takes_an_address_with_its_client_port():
                 open_raft(name, network=node.peer, initial_cluster=members, **options)
             )
         await raft.wait(60).any_leader()
-        await raft.admin.add_learner("n3", later, timeout=60)
+        await raft.admin.add_learner("n3", later)
         await raft.kv_put("a", b"", timeout=60)
         found = {each.id: (each.node.peer, each.node.client) for each in (await raft.status()).members}
     assert found == {name: (peers[name], clients[name]) for name in peers}

@@ -160,7 +160,11 @@ def test_a_subclass_keeps_its_own_clear(run_on):
 
 def test_clear_removes_everything_or_names_the_limit(monkeypatch):
     monkeypatch.setattr(listing, "MAX_CLEARED", 3)
-    codes = rehearse(ExpiringDict[str, int])
+
+    class Codes(ExpiringDict[str, int]):
+        pass
+
+    codes = rehearse(Codes)
     for code in "abcd":
         codes.set(code, 1, ttl=inf)
     with pytest.raises(ValueError, match=r"repeat clear\(limit="):

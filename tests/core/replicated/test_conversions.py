@@ -12,6 +12,7 @@ import pytest
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.tracking.direct_reads import TOOL_IDS, watch_conversions
+from raftkit_core.replicated.tracking.name_search import Search
 from raftkit_core.testing.cluster import memory_cluster
 
 
@@ -196,3 +197,8 @@ def test_a_helper_may_follow_a_placeholder(helper):
     assert not is_watched
     table |= helper
     assert is_watched
+
+
+def test_the_search_does_not_walk_all_modules():
+    search = Search(lambda _: False, lambda: sys.modules["seeding"].seeds, (), is_thorough=True)
+    assert (search.is_unsure, len(search.functions)) == (True, 1)

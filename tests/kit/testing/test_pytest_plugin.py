@@ -24,7 +24,8 @@ class TestMine(LogStorageConformance):
 
 
 def _run(pytester: pytest.Pytester, *arguments: str) -> pytest.RunResult:
-    return pytester.runpytest_inprocess("-p", "no:cacheprovider", "-W", "error", *arguments)
+    imported = "ignore::pytest.PytestAssertRewriteWarning"  # this process has imported the plugins already
+    return pytester.runpytest_inprocess("-p", "no:cacheprovider", "-W", "error", "-W", imported, *arguments)
 
 
 @pytest.mark.thorough
