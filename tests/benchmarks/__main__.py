@@ -1,4 +1,12 @@
-"""Measure every published figure, and print them as Markdown."""
+"""Measure every published figure, and print them as Markdown.
+
+--case writes measures one section, and --both-logs repeats further sections on SQLite. If a gap is within noise,
+measure its section again with more --runs.
+
+The sections previous-release… name each row that costs over 5 % more CPU time than in the last release. A row with many
+callers varies by about 3 % between runs, and by a tenth on a machine whose speed changes. To compare with another
+commit, run: python -m benchmarks.bench_against_commit main
+"""
 
 import argparse
 import asyncio
@@ -86,7 +94,9 @@ RUNS_MAX = {"previous-release": 3, "previous-release-choices": 3, "previous-rele
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--smoke", action="store_true", help="one short run of each, to see that it works")
     parser.add_argument("--both-logs", action="store_true", help=f"also on SQLite: {', '.join(ONE_LOG_AT_A_TIME)}")
     parser.add_argument("--case", action="append", choices=list(CASES), help="only this one; may be repeated")

@@ -1,6 +1,16 @@
 """Search for bugs with fresh seeds until the time ends. The exit status is 1 if a search has failed.
 
-The searches take turns in a random order, and the last one that has begun is finished.
+The searches take turns in a random order, and the last one that has begun is finished. The areas search with:
+
+  engine, nodes    each fault profile of that simulator
+  damage, locks …  that profile of nodes, and other searches of its subject
+  clients          the simulation of clients, half of it on channels; shared watches, fuzzed channels, access rights
+  overload         the combinations of bottlenecks, connections and loads that the part thorough leaves out
+  classes          generated classes, edits, queries and indexes
+  leaks            samples of that part's cycles
+  services         the other randomised tests
+  fuzz             the fuzzers, the property tests, and random requests beside etcd
+  soaks            real processes under kills and power cuts
 """
 
 import argparse
@@ -159,7 +169,9 @@ def explore(searches, minutes, pytest_options=()):
 
 
 def main(arguments=None):
-    parser = argparse.ArgumentParser(prog=".ci/explore", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog=".ci/explore", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("minutes", metavar="MINUTES", type=float, help="how long to begin new searches")
     parser.add_argument("areas", metavar="AREA", nargs="*", default=AREAS, help=f"{', '.join(AREAS)} (default: all)")
     parser.add_argument("--require-tools", action="store_true", help="fail a test that lacks a tool, as for root")
