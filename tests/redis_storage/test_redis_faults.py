@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 import redis
+from waiting import eventually
 
 from raftkit_core.clock import SystemClock
-from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageFull, StoreLostWrites
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageFull, StorageLocked, StoreLostWrites
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.storage.interface import LogBatch, LogState
 from raftkit_core.types.adapter import AdapterContext
@@ -19,6 +20,7 @@ from raftkit_core.types.entry import NORMAL, Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId, Vote
+from raftkit_redis import high_water_mark
 from raftkit_redis.high_water_mark import HighWaterMark, Record
 from raftkit_redis.plugin import make_log_storage
 from raftkit_redis.translate import translate
@@ -482,3 +484,45 @@ def test_every_error_reply_has_an_explanation_and_a_hint(reply: str, words: str)
     assert words in told.message
     assert told.subject == "log"
     assert told.hint or words == "answered"
+
+
+@pytest.mark.slow
+async def test_a_restart_of_the_server_is_reported_and_a_lost_connection_is_not(start_redis, store_at, caplog):
+    server = start_redis()
+    async with store_at(server).opened() as log:
+        server.command("CLIENT", "KILL", "TYPE", "normal")
+        await log.write(LogBatch(vote=VOTE))
+        assert "was restarted" not in caplog.text
+        server.kill()
+        server.start()
+        await log.write(LogBatch(entries=entries(0, 1)))
+        assert caplog.text.count("was restarted") == 1
+
+
+async def test_a_noted_change_is_soon_synced(tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(high_water_mark, "sync_data", synced.append)
+    mark = HighWaterMark(tmp_path / "witness", sync=False)
+    mark.open()
+    try:
+        await mark.note(Record(seq=1))
+        assert not synced
+        await eventually(lambda: synced, 5)
+    finally:
+        await mark.close()
+
+
+async def test_the_loser_of_a_race_for_the_store_names_the_winner(store, redis_server, monkeypatch):
+    async with store.opened() as log:
+        kind, key = type(log._connection), log._connection.keys[0]
+        holder = redis_server.command("HGET", key, "holder")
+    claim = kind._claim
+
+    async def claim_too_late(session, response):
+        redis_server.command("HSET", key, "owner", "winner", "holder", holder)
+        return await claim(session, response)
+
+    monkeypatch.setattr(kind, "_claim", claim_too_late)
+    with pytest.raises(StorageLocked, match=r"is held by (?!an unknown).* \(another process was faster\)"):
+        async with store.opened():
+            pass

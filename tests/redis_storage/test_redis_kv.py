@@ -10,7 +10,15 @@ import pytest
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageFull, StorageLocked, StoreLostWrites
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.plugins import load_plugins
-from raftkit_core.testing.conformance.machine_case import apply, batch_of, batches_of, chunks_of, meta_at, stream
+from raftkit_core.testing.conformance.machine_case import (
+    apply,
+    batch_of,
+    batches_of,
+    capture,
+    chunks_of,
+    meta_at,
+    stream,
+)
 from raftkit_core.types.keys import Grant, KeyRange, PutRecord, Range, Revoke
 from raftkit_core.types.kv import Delete, Get, ListKeys, Put
 from raftkit_redis.kv_machine import RedisKvStateMachine
@@ -362,6 +370,7 @@ async def test_a_query_fails_if_the_server_stays_away(start_redis: Any, store_at
             await machine.query(Get("k"))
 
 
+@pytest.mark.slow
 async def test_many_records_are_restored_and_read_in_pages(store: Any, redis_server: Any) -> None:
     class Failing(dict):
         def items(self):
@@ -377,3 +386,15 @@ async def test_many_records_are_restored_and_read_in_pages(store: Any, redis_ser
                 await machine.restore_all(meta_at(6), stream(empty), Failing())
             assert (await machine.applied_state()).records == records
             assert keys_of(redis_server, store) == [b"meta", b"records"]
+
+
+async def test_an_abandoned_snapshot_does_not_harm_the_next_one(store):
+    async with opened(store) as machine:
+        await apply(machine, batch_of(1, puts(5, b"first")))
+        await capture(machine)
+        await apply(machine, batch_of(11, puts(5, b"second")))
+        expected = b"".join(await chunks_of(machine))
+        view = await capture(machine)
+        for index in (21, 31):
+            await apply(machine, batch_of(index, puts(5, b"later")))
+        assert b"".join([chunk async for chunk in view]) == expected

@@ -246,3 +246,26 @@ def test_the_doctor_warns_of_a_server_that_stops_for_a_failed_save(save: str, st
     config = {"appendfsync": "always", "save": save, "stop-writes-on-bgsave-error": stops}
     facts = ServerFacts("", "7.2.0", "Redis", "standalone", "master", 0, False, True, True, True, config=config)
     assert judge(facts, RedisOptions("localhost", 6379, 0, "prefix", "default")).level == level
+
+
+def test_the_durability_is_described_as_it_is():
+    facts = ServerFacts("", "8.0.0", "Redis", "standalone", "master", 0, False, True, True, has_waitaof=True)
+    described = [replace(facts, config={"appendfsync": each}).durability for each in ("always", "everysec", "no")]
+    assert described == ["appendfsync always + WAITAOF", "WAITAOF", "relaxed: answered writes may be lost"]
+
+
+async def test_a_waitaof_that_has_timed_out_confirms_no_write(store):
+    async with store.opened() as log:
+        await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))
+        session = log._connection
+        session._check_proof([session._settings, [1, 0]])
+        with pytest.raises(StorageError, match="did not write to disk"):
+            session._check_proof([session._settings, [0, 0]])
+
+
+@pytest.mark.parametrize(("durability", "asks"), [("strict", True), ("relaxed", False)])
+async def test_only_a_strict_write_asks_for_the_settings(store, redis_server, durability, asks):
+    async with store.opened(f"durability={durability}") as log:
+        redis_server.command("CONFIG", "RESETSTAT")
+        await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))
+        assert ("config|get" in str(redis_server.command("INFO", "commandstats"))) == asks

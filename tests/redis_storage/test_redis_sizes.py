@@ -93,3 +93,24 @@ async def test_the_count_goes_on_at_the_memory_limit_and_after_a_restart_of_redi
         server.command("CONFIG", "SET", "maxmemory", "1")
         await eventually(machine._counting.done)
         assert await machine.measure_state_bytes() == stored_bytes(server, store)
+
+
+async def test_a_close_waits_for_the_end_of_the_count(store, redis_server, monkeypatch):
+    events = []
+
+    async def count(machine):
+        events.append("began")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.2)
+            events.append("ended")
+
+    async with opened(store) as machine:
+        await apply(machine, batch_of(1, puts(10)))
+    write_as_an_earlier_release(redis_server, store)
+    monkeypatch.setattr(kv_machine, "_COUNT_ROWS", 1)
+    monkeypatch.setattr(kv_machine.RedisKvStateMachine, "_count_bytes", count)
+    async with opened(store):
+        await eventually(lambda: events)
+    assert events == ["began", "ended"]

@@ -22,7 +22,7 @@ from raftkit_core.testing.conformance.log_storage import (
     vote,
 )
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_sqlite import SqliteLogStorage, SqliteOptions
+from raftkit_sqlite import SqliteLogStorage, SqliteOptions, file_session, schema
 
 
 async def fill(path: Path, count: int = 20) -> None:
@@ -427,3 +427,33 @@ async def test_the_steps_of_a_purge_do_not_pile_up_in_the_write_ahead_log(tmp_pa
         finally:
             await storage.close()
     assert wal_bytes < 500_000
+
+
+async def test_a_newer_format_is_refused_before_sqlite_changes_the_file(tmp_path):
+    await fill(path := tmp_path / "n1.db")
+    raw(path, "PRAGMA journal_mode=DELETE", "PRAGMA user_version=99")
+    before = path.read_bytes()
+    assert "a newer version wrote it" in str(await refusal(path))
+    assert path.read_bytes() == before
+
+
+async def test_the_name_of_a_new_store_is_synced(tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(schema, "sync_folder", lambda folder: synced.extend(os.listdir(folder)))
+    await fill(tmp_path / "n1.db")
+    assert "n1.db" in synced
+
+
+async def test_a_check_reads_from_the_disk_and_finds_a_damaged_identity(tmp_path, monkeypatch):
+    dropped = []
+    monkeypatch.setattr(file_session, "drop_cache", lambda descriptor: dropped.append(os.fstat(descriptor).st_ino))
+    async with opened(lambda: SqliteLogStorage(tmp_path / "n1.db")) as storage:
+        await storage.save_identity(identity())
+        await storage.check_files(lambda: asyncio.sleep(0))
+        assert storage.path.stat().st_ino in dropped
+
+        damage = "UPDATE meta SET crc = crc + 1 WHERE k = 'store'"
+        await storage._opened()[1].run(lambda connection: connection.execute(damage).fetchall())
+        with pytest.raises(StorageCorrupt) as raised:
+            await storage.check_files(lambda: asyncio.sleep(0))
+        assert raised.value.subject == "identity"

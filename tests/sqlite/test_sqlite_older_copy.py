@@ -380,3 +380,15 @@ async def test_a_copy_whose_lock_file_was_taken_after_a_checkpoint_opens(live):
     async with kv(folder) as machine:
         await machine.measure_state_bytes()
         assert await words(machine) == {b"newer"}
+
+
+async def test_a_new_store_is_not_compared_with_the_deleted_one(live):
+    async with kv(live) as machine:
+        session, database = machine._opened()
+        session.lock.expect_floor(await database.run(session.progress), "")
+        folder = killed(live)
+    for name in "kv.db", "kv.db-wal":
+        (folder / name).unlink()
+    async with kv(folder) as machine:
+        assert await words(machine) == set()
+        assert machine._opened()[0].lock.floor is None

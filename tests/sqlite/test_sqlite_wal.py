@@ -15,7 +15,7 @@ from raftkit_core.storage.file_snapshots import FileSnapshotStorage
 from raftkit_core.storage.interface import LogBatch, LogState
 from raftkit_core.testing.conformance.log_storage import context, entries, log_id, opened, read_all, vote, write
 from raftkit_core.types.log_id import index_of
-from raftkit_sqlite import SqliteLogStorage, SqliteOptions
+from raftkit_sqlite import SqliteLogStorage, SqliteOptions, file_session
 from raftkit_sqlite.lock import FileLock
 from raftkit_sqlite.wal import KEPT_BYTES, WalLength
 
@@ -291,6 +291,7 @@ async def test_a_store_behind_a_link_keeps_its_files_beside_the_target(tmp_path:
     assert await state_of(tmp_path / "link.db") == states[-1]
 
 
+@pytest.mark.slow
 async def test_the_frames_of_a_vacuum_that_met_a_full_disk_are_no_commit(tmp_path):
     wal = tmp_path / "n1.db-wal"
 
@@ -315,3 +316,48 @@ async def test_the_frames_of_a_vacuum_that_met_a_full_disk_are_no_commit(tmp_pat
                     assert (await killed.read_state()).vote == vote(term)
         assert session.lock.expects_synced_wal, "once the log has restarted, damage at its end is noticed again"
         assert session.lock.synced_frames.salts == WalLength.of(wal).salts
+
+
+async def test_a_cut_is_noticed_in_what_was_written_after_a_failed_transaction(tmp_path):
+    async with opened(lambda: SqliteLogStorage(tmp_path / "n1.db")) as storage:
+        await write(storage, LogBatch(vote=vote(1)))
+        storage._opened()[0]._distrust_wal_end()
+        size_bytes = (tmp_path / "n1.db-wal").stat().st_size
+        await write(storage, LogBatch(vote=vote(2)))
+        crashed = copy_store(tmp_path, tmp_path / "crashed")
+    wal = crashed.with_name("n1.db-wal")
+    wal.write_bytes(wal.read_bytes()[:size_bytes])
+    with pytest.raises(StorageCorrupt, match="was cut"):
+        await state_of(crashed)
+
+
+async def test_a_log_that_was_unreadable_after_a_failed_transaction_stays_distrusted(tmp_path, monkeypatch):
+    """Nobody knows then whether the failed frames came before the log's next restart."""
+
+    def unreadable(path):
+        raise OSError("Input/output error")
+
+    async with opened(lambda: SqliteLogStorage(tmp_path / "n1.db", SqliteOptions(wal_autocheckpoint=20))) as storage:
+        await write(storage, LogBatch(vote=vote(1)))
+        session = storage._opened()[0]
+        session._distrust_wal_end()
+        with monkeypatch.context() as patch:
+            patch.setattr(file_session, "WalLength", SimpleNamespace(of=unreadable))
+            session._distrust_wal_end()
+        for term in range(2, 30):
+            await write(storage, LogBatch(vote=vote(term)))
+        assert not session.lock.expects_synced_wal
+
+
+async def test_a_log_that_stays_after_a_disk_failure_is_missed_if_it_is_deleted(tmp_path, monkeypatch):
+    async with opened(lambda: SqliteLogStorage(tmp_path / "n1.db")) as storage:
+        await write(storage, LogBatch(vote=vote(1)))
+        session = storage._opened()[0]
+        with monkeypatch.context() as patch:
+            patch.setattr(type(session), "failure", OSError("Input/output error"))
+            with session._closing():
+                pass  # SQLite could not empty the log
+        stopped = copy_store(tmp_path, tmp_path / "stopped")
+    stopped.with_name("n1.db-wal").unlink()
+    with pytest.raises(StorageCorrupt, match="is missing"):
+        await state_of(stopped)

@@ -95,6 +95,7 @@ def compare(jobs, model, random):
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("steps_as_work_queue", [0, 100])
 @pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.thorough(keep_one_in=3)
 async def test_random_operations_agree_with_a_model(seed, steps_as_work_queue):
     random, driven, model, receipts = Random(seed), OnLeader(Before), NamedModel(), ["", "1-x"]
     jobs = Before(driven).jobs
@@ -168,6 +169,7 @@ async def test_random_operations_agree_with_a_model(seed, steps_as_work_queue):
 
 
 @pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.slow
 def test_a_worker_is_awake_for_each_ready_job_and_no_more_are_woken(seed):
     """No time passes, so the timer that wakes further workers cannot hide a missing one."""
     random, jobs, workers = Random(seed), App(OnLeader(App)).jobs, {}
@@ -248,6 +250,7 @@ def test_a_key_never_has_two_jobs():
     assert jobs.put(Job(3), queue="a", key="k").result() == dead
 
 
+@pytest.mark.slow
 def test_limits_and_bad_arguments_are_refused_by_name():
     class Small(NamedQueues[int]):
         max_jobs: int = 1
@@ -286,6 +289,7 @@ def test_a_holder_that_runs_on_every_node_is_refused():
             jobs: NamedQueues[str]
 
 
+@pytest.mark.slow
 def test_a_command_of_the_holder_sees_its_own_jobs():
     class Pipeline(Replicated):
         jobs: NamedQueues[str]
@@ -300,6 +304,7 @@ def test_a_command_of_the_holder_sees_its_own_jobs():
     assert rehearse(Pipeline).fill("xxyzyw").result() == ("x", 2, 1)
 
 
+@pytest.mark.slow
 def test_a_work_queue_can_become_named_queues_in_a_rolling_deploy():
     class Two(Before):
         mails: WorkQueue[str]
@@ -345,6 +350,7 @@ async def test_inherited_waiters_are_woken_and_inherited_cursors_last():
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
+@pytest.mark.thorough
 async def test_one_job_costs_200_waiting_workers_three_log_entries():
     async with memory_cluster(1, machine=App) as cluster:
         jobs = App(leader := await cluster.leader()).jobs
@@ -380,6 +386,7 @@ async def test_a_take_that_is_cancelled_at_any_step_uses_no_attempt(canceller):
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
+@pytest.mark.thorough
 async def test_a_full_cluster_refuses_new_jobs_and_lets_workers_finish(disks):  # noqa: F811
     async with memory_cluster(3, machine=App, snapshots=disks.snapshots) as cluster:
         jobs = App(await cluster.leader()).jobs
@@ -412,6 +419,7 @@ async def start_waiting(jobs):
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
+@pytest.mark.thorough
 async def test_a_rolling_deploy_keeps_the_jobs_and_the_waiting_workers_of_a_work_queue():
     async with memory_cluster(3, machine=Before) as cluster:
         await Before(await cluster.leader()).jobs.put(Job(1), delay=120)
@@ -426,3 +434,15 @@ async def test_a_rolling_deploy_keeps_the_jobs_and_the_waiting_workers_of_a_work
         await jobs.counts("").until(lambda counts: counts == QueueCounts(0, 1, 0, 0, 1), timeout=1)
         assert (await worker).item == Job(1)
         assert await jobs.queues() == ["", "a"]
+
+
+def test_a_job_that_a_clear_leaves_still_wakes_a_worker():
+    jobs = App(driven := OnLeader(App)).jobs
+    for token in "alive", "gone", "gone too":
+        jobs._claim(token, 30, True, ["a"]).result()
+    for number in (1, 2):
+        jobs.put(Job(number), queue="a").result()
+    assert jobs.clear("a", limit=1).result() == 1
+    assert jobs._is_waiting("alive").result()
+    driven.advance(int(WAKE_SECONDS * 1000))
+    assert not jobs._is_waiting("alive").result()

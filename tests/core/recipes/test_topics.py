@@ -59,6 +59,7 @@ def publish(events, names):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough
 def test_random_readers_get_all_later_messages_or_have_reason_to_fall_behind(seed):
     random = Random(seed)
     most, most_idle = random.choice([1, 3, 8]), random.choice([0, 1, 4, 10])
@@ -190,6 +191,7 @@ def test_a_command_publishes_all_its_messages_or_none():
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_a_subscription_survives_cancelled_waits_and_ends_with_its_node():
     async with memory_cluster(1, machine=App) as cluster:
         raft = await cluster.leader()
@@ -215,6 +217,7 @@ async def test_a_subscription_survives_cancelled_waits_and_ends_with_its_node():
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
+@pytest.mark.thorough
 async def test_a_subscription_waits_through_an_outage(caplog):
     async with memory_cluster(3, machine=App) as cluster:
         raft = await cluster.leader()
@@ -289,6 +292,7 @@ async def test_a_full_cluster_refuses_new_data_and_lets_readers_and_removals_fin
         await subscription.aclose()
 
 
+@pytest.mark.slow
 async def test_a_late_cursor_of_the_empty_topic_repeats_no_message():
     class App(Replicated):
         events: Topics[str]
@@ -312,3 +316,20 @@ async def test_a_late_cursor_of_the_empty_topic_repeats_no_message():
     subscription = Subscription(topics, "a", 0)
     assert [(await anext(subscription)).item for _ in range(2)] == ["first", "second"]
     await subscription.aclose()
+
+
+@pytest.mark.virtual_time
+async def test_a_subscriber_that_has_read_ahead_of_its_watch_gets_the_next_message_at_once():
+    async with memory_cluster(1, machine=App) as cluster:
+        events = App(await cluster.leader()).events
+        await events.publish("t", "old")
+        subscription = Subscription(events, "t", await events.cursor("t"))
+        await events.publish("t", "first")
+        subscription._must_read = True  # as after an outage
+        assert (await anext(subscription)).item == "first"
+
+        waiting = asyncio.ensure_future(anext(subscription))
+        await asyncio.sleep(0.05)
+        await events.publish("t", "second")
+        assert (await asyncio.wait_for(waiting, 0.2)).item == "second"
+        await subscription.aclose()

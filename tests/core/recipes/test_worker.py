@@ -56,6 +56,7 @@ async def worked(app, handler, seconds, **options):
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_a_worker_extends_retries_releases_and_reports():
     attempts = []
 
@@ -92,6 +93,7 @@ async def test_a_stopped_worker_gives_its_job_back_with_the_attempt():
 
 
 @pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.slow
 def test_the_bare_commands_of_a_blocking_handler_are_sent(is_async):
     def handler(job):
         app.note(job.item)
@@ -109,6 +111,7 @@ def test_the_bare_commands_of_a_blocking_handler_are_sent(is_async):
 
 
 @pytest.mark.parametrize("name", ["jobs", "named"])
+@pytest.mark.slow
 def test_dead_letters_and_delayed_jobs_come_in_pages(name):
     jobs = getattr(rehearse(App, step_ms=0), name)
     delayed = [jobs.put(str(number), delay=100).result() for number in range(3)]
@@ -149,6 +152,7 @@ class User:
     mail: str
 
 
+@pytest.mark.slow
 def test_each_read_of_an_index_evaluates_only_what_has_changed(monkeypatch):
     class Users(App):
         users: dict[int, User] = {}  # noqa: RUF012
@@ -249,6 +253,7 @@ def spy_on_writes(monkeypatch, raft, after=lambda name: None):
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("name", ["jobs", "named"])
 @pytest.mark.parametrize(("concurrency", "most_commands"), [(1, 200), (16, 30), (100, 8)])
+@pytest.mark.slow
 async def test_a_busy_worker_acknowledges_and_takes_in_one_command(monkeypatch, name, concurrency, most_commands):
     async with memory_cluster(1, machine=App) as cluster:
         names = spy_on_writes(monkeypatch, raft := await cluster.leader())
@@ -260,6 +265,7 @@ async def test_a_busy_worker_acknowledges_and_takes_in_one_command(monkeypatch, 
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_large_jobs_do_not_overfill_a_batch(monkeypatch):
     async with memory_cluster(1, machine=App) as cluster:
         names = spy_on_writes(monkeypatch, raft := await cluster.leader())
@@ -320,6 +326,7 @@ async def test_a_worker_that_ends_gives_back_what_its_last_batch_has_taken(monke
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_a_stop_during_an_outage_uses_no_attempt_of_a_job_that_has_not_run():
     async def handler(job):
         if job.item == "a":
@@ -336,3 +343,31 @@ async def test_a_stop_during_an_outage_uses_no_attempt_of_a_job_that_has_not_run
         await asyncio.sleep(60)
         assert await jobs.dead_letters() == []
         assert (await jobs.try_take()).item == "b"
+
+
+@pytest.mark.virtual_time
+async def test_a_stopped_worker_finishes_its_job_within_the_grace():
+    async def handler(job):
+        await asyncio.sleep(3)
+
+    async with memory_cluster(1, machine=App) as cluster:
+        app = App(await cluster.leader())
+        await app.jobs.put("a")
+        await worked(app, handler, 1, grace=5)
+        assert await app.jobs.counts() == EMPTY
+
+
+@pytest.mark.virtual_time
+async def test_a_claim_that_got_no_job_is_not_withdrawn(monkeypatch):
+    async def handler(job):
+        pass
+
+    async with memory_cluster(1, machine=App) as cluster:
+        names = spy_on_writes(monkeypatch, raft := await cluster.leader())
+        await App(raft).jobs.put("a")
+        working = asyncio.create_task(App(raft).jobs.work(handler))
+        await asyncio.sleep(1)
+        assert "_ack_and_claim" in names
+        assert "_withdraw" not in names
+        working.cancel()
+        await asyncio.wait([working])

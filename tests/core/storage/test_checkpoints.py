@@ -133,3 +133,12 @@ async def test_a_folder_that_exists_is_refused_untouched(source):
     with pytest.raises(StorageError):
         await restore_folder(RowSnapshot([], GUARD), source, GUARD)
     assert tree_of(source) == TREE
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no such names")
+async def test_names_that_only_windows_refuses_travel_elsewhere(source, tmp_path):
+    names = dict.fromkeys(["12:30.log", "dot.", "space "], b"")
+    for name in names:
+        (source / name).touch()
+    await restore_folder(stream(await chunks_of(source)), tmp_path / "target", GUARD)
+    assert tree_of(tmp_path / "target") == TREE | names

@@ -327,3 +327,30 @@ async def test_closing_ends_open_sinks_and_sources(tmp_path: Path) -> None:
     with pytest.raises(StorageError):
         await storage.sink("cc")
     assert _files(tmp_path) == [CURRENT]
+
+
+async def test_a_closed_storage_answers_nothing_and_leaves_its_folder_to_another_group(tmp_path):
+    async with _storage(tmp_path) as closed:
+        await _publish(closed, _meta(5))
+    with pytest.raises(StorageError):
+        await closed.current()
+
+    other = FileSnapshotStorage(closed.folder)
+    await other.open(AdapterContext("n1", clock=SystemClock(), group="other"))
+    await other.close()
+
+
+async def test_no_file_stays_open(tmp_path, monkeypatch):
+    left_open, open_file, close = set(), file_snapshots.open_file, os.close
+
+    def opening(*arguments):
+        left_open.add(descriptor := open_file(*arguments))
+        return descriptor
+
+    monkeypatch.setattr(file_snapshots, "open_file", opening)
+    monkeypatch.setattr(os, "close", lambda descriptor: (left_open.discard(descriptor), close(descriptor)))
+    for index in (5, 6):
+        async with _storage(tmp_path) as storage:
+            await _publish(storage, _meta(index, f"aa-0{index}"))
+            await (await storage.sink("bb-01")).abort()
+        assert not left_open

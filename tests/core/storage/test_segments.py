@@ -5,13 +5,14 @@ import itertools
 import os
 import shutil
 import threading
+import time
 from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 from segment_logs import abandon, files_in, held_in, make_small, store_in, write_sample
 
-from raftkit_core.errors import IdentityError, StorageError, StorageFull, StorageLocked
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageFull, StorageLocked
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.segments import files, manifest, records, store
 from raftkit_core.testing.conformance.failing_files import failing_operation
@@ -234,3 +235,78 @@ def test_a_newer_format_is_refused(tmp_path, monkeypatch):
         write_sample(tmp_path, is_closed=True)
     with pytest.raises(IdentityError, match="a newer version wrote it"):
         store_in(tmp_path).open()
+
+
+def test_a_check_reads_the_active_segment_from_the_disk(log, monkeypatch):
+    append(log, 0, 1)
+    dropped = calls_of(monkeypatch, store, "drop_cache")
+    assert all(log.check())
+    assert (0, log._end) in [arguments[1:] for arguments in dropped]
+
+
+def test_a_check_finds_a_sealed_segment_that_was_cut(log, tmp_path):
+    append(log, 0, 30)
+    assert all(log.check())
+    os.truncate(min(tmp_path.glob("log/*.seg")), 100)
+    with pytest.raises(StorageCorrupt, match="was cut"):
+        list(log.check())
+
+
+def test_the_name_of_a_new_segment_is_synced(tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(files, "sync_folder", lambda folder: synced.extend(os.listdir(folder)))
+    files.SegmentFiles(tmp_path).take(1, 0, 0)
+    assert synced == ["00000001.seg"]
+
+
+def test_a_spare_that_is_too_small_or_gone_is_made_again(tmp_path):
+    segments = files.SegmentFiles(tmp_path)
+    segments.prepare(1, 0)
+    assert segments.take(1, 0, 20_000) == segments.path(1).stat().st_size >= 20_000
+
+    segments._spare_bytes = files.SEGMENT_BYTES_MIN  # of a spare that somebody has deleted
+    assert segments.take(2, 0, 0) == segments.path(2).stat().st_size
+
+
+def test_a_shrink_does_not_take_the_large_spare(log, tmp_path):
+    append(log, 0, 100)
+    log._files.prepare(log.manifest.active + 1, log.manifest.active_bytes)
+    log.write(LogBatch(purge_upto=log_id(1, 99)))
+    log._files.prepare(log.manifest.active + 1, files.SEGMENT_BYTES_MAX)
+    log.shrink()
+    assert sizes(tmp_path) == [files.SEGMENT_BYTES_MIN]
+
+
+def test_a_read_beside_the_log_says_what_is_there(log):
+    with pytest.raises(StorageError, match="entry 0 does not exist: the log is empty"):
+        log.read(0, 1, 100)
+    append(log, 0, 5)
+    log.write(LogBatch(purge_upto=log_id(1, 1)))
+    with pytest.raises(StorageError, match="entry 1 is purged: entries 2 to 4 are there"):
+        log.read(1, 2, 100)
+
+
+@pytest.mark.needs("pwrite")
+def test_a_failed_log_keeps_its_lock_until_the_spare_is_filled(log, monkeypatch):
+    """Otherwise the thread could blank a segment that the next owner writes to."""
+    append(log, 0, 1)
+    log._files.discard_spare(2)
+    filled = []
+    monkeypatch.setattr(files, "Thread", threading.Thread)
+    monkeypatch.setattr(log._files, "_fill_spare", lambda *_: (time.sleep(0.1), filled.append(True)))
+    log._files.prepare(2, 0)
+    monkeypatch.setattr(os, "pwrite", raising(OSError(errno.EIO, "Input/output error")))
+    with pytest.raises(StorageError):
+        log.write(LogBatch(vote=vote(2)))
+    log.close()
+    assert filled
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows deletes no open file")
+def test_a_rewrite_takes_the_lock_again_if_its_file_was_deleted(log, tmp_path):
+    append(log, 0, 3)
+    log._lock.path.unlink()
+    log.rewrite()
+    with closing(store_in(tmp_path)) as other, pytest.raises(StorageLocked):
+        other.open()
+    assert log.read(0, 3, 10**6) == entries(1, 0, 3, PAYLOAD)

@@ -1,5 +1,6 @@
 """The format ``raftkit-snapshot/1``: fixed bytes, and all damage is detected."""
 
+import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -9,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkit_core.errors import StorageCorrupt
+from raftkit_core.storage import snapshot_format
 from raftkit_core.storage.snapshot_format import (
     MAX_SECTION_BYTES,
     SnapshotDecoder,
@@ -157,3 +159,23 @@ async def test_the_meta_of_a_header_describes_the_whole_container() -> None:
     data = b"".join(await _encode())
     meta = HEADER.meta(size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest())
     assert SnapshotHeader.of(meta, cluster_id=HEADER.cluster_id, machine=HEADER.machine) == HEADER
+
+
+async def test_a_system_section_after_the_data_is_refused() -> None:
+    header, system, data, _ = await _encode(b"system", [b"data"])
+    with pytest.raises(StorageCorrupt, match="a S section after M"):
+        _decode(header + data + system)
+
+
+async def test_other_tasks_run_while_a_large_system_state_is_encoded(monkeypatch) -> None:
+    pauses = []
+
+    async def pause() -> None:
+        pauses.append(None)
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr(snapshot_format, "checkpoint", pause)
+    await _encode(b"small", [])
+    assert not pauses
+    await _encode(bytes(2 * MAX_SECTION_BYTES), [])
+    assert len(pauses) == 2
