@@ -57,6 +57,7 @@ def save(raftkit, words="", **keywords):
 
 
 @pytest.mark.parametrize("vitals", [Vitals(is_reachable=False), Vitals(is_stalled=True), Vitals(is_behind=True)])
+@pytest.mark.thorough(unless="vitals1")
 def test_a_sound_node_is_preferred_to_the_one_that_answered(raftkit, served, vitals):
     assert save(raftkit)["data"]["node"] == "n1"
     report(served, "n1", vitals=vitals)
@@ -270,6 +271,7 @@ def test_a_stale_backup_never_displaces_a_complete_one(raftkit, served):
         ("backups --metrics-file typo/backup.prom", "folder must exist"),
     ],
 )
+@pytest.mark.thorough(keep_one_in=2)
 def test_a_mistake_is_refused_before_anything_is_written(raftkit, served, words, message):
     before = sorted(Path().rglob("*"))
     assert message in raftkit.json("snapshot", "save", *words.split(), code=2)["error"]["message"]

@@ -48,6 +48,7 @@ def save(raftkit, urls):
     return saving
 
 
+@pytest.mark.thorough
 def test_the_group_default_is_saved_but_is_not_enough(serve, save):
     serve("default")
     serve("east")

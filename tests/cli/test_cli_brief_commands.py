@@ -24,6 +24,7 @@ main()
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="not applicable: lazy imports came with Python 3.15")
 @pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.slow
 async def test_each_brief_command_works_in_a_process_of_its_own(tmp_path, scheme):
     async def raftkit(*words):
         line = sys.executable, "-c", PROGRAM, "--json", "-e", url, *access, *words

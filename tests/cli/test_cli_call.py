@@ -25,6 +25,7 @@ def call(raftkit, url):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_command_changes_what_a_query_reads(call) -> None:
     assert call("add", "item=bolt", "count=3").stdout == "3\n"
     assert call("add", "item=bolt").stdout == "4\n"
@@ -102,6 +103,7 @@ def test_without_a_method_all_public_methods_and_their_types_are_listed(call) ->
         ("type=a", "'a'"),
     ],
 )
+@pytest.mark.thorough(keep_one_in=4)
 def test_an_argument_gets_its_declared_type(call, word: str, seen: str) -> None:
     result = call("seen", word, f"name={word.partition('=')[0].rstrip(':')}")
     assert (result.stderr, result.stdout) == ("", f"{seen}\n")
@@ -134,6 +136,7 @@ def test_an_argument_gets_its_declared_type(call, word: str, seen: str) -> None:
         (["seen", "name=text", 'node={"url": "", "tries": -1}'], "seen(): node must be Node | None: AssertionError"),
     ],
 )
+@pytest.mark.slow
 def test_a_wrong_argument_is_named(call, words: list[str], message: str) -> None:
     result = call(*words)
     assert result.exit_code == 2
@@ -145,6 +148,7 @@ def test_a_result_that_json_cannot_hold_is_shown_as_text(call) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_call_for_another_machine_names_both(call, raftkit, serving) -> None:
     assert "Catalogue/1, which has no method 'ad'\nTry:   did you mean add?" in call("ad").stderr
     assert "the cluster runs Catalogue/1, not Shop/1" in call("add", "item=a", "--machine", "Shop/1").stderr
@@ -172,6 +176,7 @@ class Mailer(Replicated, name="mailer/1", run_on="leader"):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_own_methods_come_first_with_one_sentence_and_defaults_as_in_python(raftkit, serving) -> None:
     with serving(Mailer) as url:
         lines = raftkit("--timeout", "30s", "call", endpoint=url).stdout.splitlines()

@@ -21,6 +21,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.claim("threat-T16")
+@pytest.mark.slow
 def test_certs_dev_makes_a_ca_once_and_files_only_the_owner_can_read(raftkit: Any, here: Path) -> None:
     first = raftkit.json("certs", "dev", "n1", "n2", "--host", "node.example")["data"]
     assert first["ca_made"]
@@ -42,6 +43,7 @@ def test_certs_dev_makes_a_ca_once_and_files_only_the_owner_can_read(raftkit: An
     assert lifetime < timedelta(days=825)  # some clients refuse certificates with a longer lifetime
 
 
+@pytest.mark.slow
 def test_a_renewal_keeps_the_hosts_given_before(raftkit: Any, here: Path) -> None:
     raftkit("certs", "dev", "n1", "--host", "n1.example", "--host", "10.0.0.1")
     before = (here / "certs/n1.pem").read_bytes()
@@ -67,6 +69,7 @@ def test_certs_dev_refuses_a_ca_without_its_key_and_invalid_names(raftkit: Any, 
 
 
 @pytest.mark.parametrize("words", ["certs dev n2 ca", "certs dev CA", "node init ca=10.0.0.1"])
+@pytest.mark.slow
 def test_the_certificate_of_a_node_never_replaces_the_ca(raftkit: Any, here: Path, words: str) -> None:
     raftkit("certs", "dev", "n1")
     before = {path: path.read_bytes() for path in (here / "certs").iterdir()}
@@ -74,6 +77,7 @@ def test_the_certificate_of_a_node_never_replaces_the_ca(raftkit: Any, here: Pat
     assert {path: path.read_bytes() for path in (here / "certs").iterdir()} == before
 
 
+@pytest.mark.slow
 def test_a_certificate_of_a_foreign_ca_is_not_replaced(raftkit: Any, here: Path, monkeypatch: Any) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(cert_files, "_CA_NAME", "Company CA")

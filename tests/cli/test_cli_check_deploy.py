@@ -171,7 +171,7 @@ def test_a_backup_is_restored_although_the_import_computes_another_value(raftkit
 @pytest.mark.parametrize(
     ("file", "place"), [("stand.py", "."), ("wares.py", "."), ("src/stand/__init__.py", "."), ("src/stand.py", "docs")]
 )
-@pytest.mark.thorough(unless=r"src/stand\.py-docs")
+@pytest.mark.thorough
 def test_an_installed_release_is_not_checked_in_place_of_the_project(raftkit, tmp_path, monkeypatch, file, place):
     def check():
         done = raftkit("check", "deploy", "stand:Running", "--from", "saved")

@@ -70,6 +70,7 @@ def test_only_the_default_names_that_the_ca_forbids_are_omitted(raftkit, constra
     assert names_of(raftkit, "certs/n1.pem") == names
 
 
+@pytest.mark.thorough
 def test_a_renewal_by_a_narrower_ca_drops_default_names_but_no_host(raftkit):
     write_ca()
     raftkit.json("certs", "dev", "n1", "--host", "n1.example.com", endpoint=None)
@@ -93,7 +94,7 @@ def test_a_renewal_by_a_narrower_ca_drops_default_names_but_no_host(raftkit):
         ({"is_ca": False}, "10.0.0.2", "does not trust it"),
     ],
 )
-@pytest.mark.thorough(keep_one_in=2)
+@pytest.mark.thorough(unless=r"^ca2-10\.0\.0\.2-raftkit:node:n1$")
 def test_nothing_is_written_if_the_nodes_would_refuse_one_certificate(raftkit, ca, host, cause):
     write_ca(**ca)
     before = files()

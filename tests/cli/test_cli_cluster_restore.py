@@ -110,7 +110,7 @@ async def test_nothing_is_restored_if_the_present_state_cannot_be_saved(raftkit,
 
 
 @every_adapter
-@pytest.mark.thorough(keep_one_in=5)
+@pytest.mark.thorough
 async def test_every_adapter_has_the_backup_also_after_a_restart(raftkit, tmp_path, adapters):
     async with on_ports(tmp_path, urls=urls_of(adapters)) as cluster:
         at = await save_and_write_on(raftkit, cluster)
@@ -193,6 +193,7 @@ async def test_it_needs_the_role_admin_and_is_audited(tmp_path, caplog):
     ]
 
 
+@pytest.mark.thorough
 async def test_only_the_limit_of_a_command_names_max_entry_bytes(tmp_path):
     async with on_ports(tmp_path, 1) as cluster, aiohttp.ClientSession(cluster.address("n1")) as session:
         for path, is_command in ("/v1/restore/upload", False), ("/v1/restore", False), ("/v1/transaction", True):

@@ -74,6 +74,7 @@ def test_a_context_keeps_the_path_and_withholds_the_secret_from_other_nodes(raft
         ("-c", "node.toml", "status"),
     ],
 )
+@pytest.mark.slow
 def test_a_secret_in_place_of_its_file_is_not_quoted(words, raftkit):
     Path("node.toml").write_text(
         f'[node]\nid = "n1"\n[network]\nurl = "https://127.0.0.1:1"\n[security]\nsecret_file = "{SECRET}"\n'

@@ -133,6 +133,7 @@ def test_new_input_is_validated_once_and_stored_as_shown(run):
     assert "valid integer" in refusal(run, 'set users ann credit "many"')
 
 
+@pytest.mark.thorough
 def test_the_other_fields_stay_unless_they_follow_from_the_change(run):
     for words in "set users ann credit 25", "set users ann a 1", "set users ann b 2", "delete users ann a":
         assert "refreshed" not in state(run, words)

@@ -58,7 +58,7 @@ async def test_create_replaces_a_current_snapshot_that_is_damaged(raftkit, tmp_p
     ("count", "urls", "is_current"),
     [(1, {}, False), (1, {}, True), (1, SQLITE, False), (1, DURABLE, False), (3, {}, False), (3, DURABLE, True)],
 )
-@pytest.mark.thorough(unless="^1-urls2-False$")
+@pytest.mark.thorough
 async def test_a_node_without_a_folder_gives_a_backup_with_every_key(raftkit, tmp_path, count, urls, is_current):
     async with on_ports(tmp_path, count, urls=lambda node_id: urls) as cluster:
         raft = await cluster.leader()
@@ -138,6 +138,7 @@ async def test_every_view_shows_it_and_only_admins_see_paths(raftkit, tmp_path, 
         assert root.name in (await get(f"{cluster.address(other)}/v1/cluster", tokens["admin"]))[1]
 
 
+@pytest.mark.thorough
 def test_init_writes_the_setting_once_and_only_with_join(raftkit):
     def setting(node_id):
         assert raftkit.json("config", "check", f"{node_id}/raftkit.toml")["data"]["warnings"] == []

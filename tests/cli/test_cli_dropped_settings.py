@@ -60,6 +60,7 @@ def join(raftkit):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("section", "key"), [each for each in SETTINGS if each[0] in ("security", "plugins")])
+@pytest.mark.thorough(keep_one_in=2)
 def test_an_added_node_gets_each_security_setting_or_a_warning(join, section, key):
     added, warnings = join(setting(section, key))
     is_copied = added.get(section, {}).get(key) == tomllib.loads(setting(section, key))[section][key]

@@ -147,7 +147,7 @@ async def verdict_after_a_start(cluster):
 @every_adapter
 @pytest.mark.parametrize("harm", ["all_gone", "first_part_gone", "last_part_gone", "older_copy", "changed_value"])
 @pytest.mark.parametrize("state", ["running", "stopped"])
-@pytest.mark.thorough(unless=r"^running-all_gone-.*$")
+@pytest.mark.thorough(unless=r"^running-all_gone-redis-7\.0\.15\+redis-kv$")
 async def test_a_loss_gives_no_wrong_answer_and_is_healed(raftkit, tmp_path, adapters, harm, state):
     if reason := NOT_NOTICED.get((adapters.machine(), harm)):
         pytest.skip(f"not applicable to the scaffold: {reason}")

@@ -161,7 +161,7 @@ def holders_of_the_secret(adapters, name):
 
 
 @every_adapter
-@pytest.mark.thorough(unless="segments|sqlite-kv")
+@pytest.mark.thorough(unless="^segments$")
 def test_the_procedure_removes_deleted_data_from_all_files_of_a_cluster(raftkit, adapters):
     index = asyncio.run(fill(adapters, THREE))
     assert all(holders_of_the_secret(adapters, name) for name in THREE)

@@ -56,6 +56,7 @@ def refusal(raftkit, file, *, check_warns=False):
 
 
 @pytest.mark.parametrize("kept", ["*", "receipts", "orders.db*"])
+@pytest.mark.thorough(unless="receipts")
 def test_no_new_log_begins_in_the_folder_of_another(raftkit, kept):
     write(storage="sqlite:orders.db")
     for path in {*FOLDER.iterdir()} - {*FOLDER.glob(kept), FOLDER / "snapshots"}:
@@ -92,6 +93,7 @@ def test_a_backup_is_restored_into_the_folder_of_a_lost_log(raftkit, keeper):
 
 
 @pytest.mark.parametrize("restore", [("snapshot", "restore", "saved"), ("storage", "restore", "n1.backup")])
+@pytest.mark.thorough(unless="restore0")
 def test_no_restore_begins_a_log_in_the_folder_of_another(raftkit, keeper, restore):
     keeper.make("n1", snapshot=Path("saved").absolute())
     raftkit.json("storage", "backup", "n1.backup", "--id", "n1", endpoint=None)
@@ -209,6 +211,7 @@ def test_scrub_has_a_way_past_a_kv_db_that_the_node_has_given_up(raftkit):
     raftkit.json(*scrub)
 
 
+@pytest.mark.thorough
 def test_a_node_without_its_durable_state_machine_is_told_to_name_it(keeper):
     keeper.make_durable("n1")
     with pytest.raises(StoreLostWrites) as refused:

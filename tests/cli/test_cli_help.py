@@ -47,6 +47,7 @@ def _parse(words: list[str]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", COMMANDS)
+@pytest.mark.thorough(keep_one_in=4)
 def test_the_help_of_every_command_is_whole_narrow_and_has_right_examples(
     raftkit: Any, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:

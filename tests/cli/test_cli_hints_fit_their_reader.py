@@ -65,6 +65,7 @@ def test_the_library_names_a_flag_only_within_a_whole_command_and_no_local_clust
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_library_has_every_phrase_that_the_command_rewords():
     assert [phrase for phrase in SHELL_PHRASES if not any(phrase in text for _, text in library_texts())] == []
 

@@ -58,6 +58,7 @@ def fill(run, *keys: str) -> None:
     assert run("kv", "import", "-", stdin=lines).exit_code == 0
 
 
+@pytest.mark.thorough
 def test_keys_of_a_lease_end_with_it(run) -> None:
     lease = run("lease", "grant", "1h").stdout.strip()
     run("kv", "put", "web/1", "up", "--lease", lease)
@@ -86,6 +87,7 @@ def test_ranges_are_listed_counted_and_deleted(run) -> None:
     assert list(stored(run)) == ["a", "c"]
 
 
+@pytest.mark.thorough
 def test_a_pipe_gets_each_key_unchanged_or_none(run) -> None:
     run("kv", "put", "a\x1b[31m", "v")
     assert run("kv", "list", "--keys-only").stdout == "a\x1b[31m\n"
@@ -138,6 +140,7 @@ def test_a_missing_temporary_folder_is_named(run, monkeypatch):
     assert "TMPDIR" in run("kv", "import", "-", stdin=b'{"key": "a", "value": "b"}').stderr
 
 
+@pytest.mark.thorough
 def test_an_export_is_imported_with_its_values_and_times_to_live(run) -> None:
     values = {"a\nb": b"", "binary": bytes(range(256)), "text": "\u2028\r\n\0🚀".encode()}
     for key, value in values.items():
@@ -161,6 +164,7 @@ def test_an_export_is_imported_with_its_values_and_times_to_live(run) -> None:
         ('{"key": "a", "value": "replaced below"}\n' + LINES).encode(),
     ],
 )
+@pytest.mark.thorough
 def test_files_are_read_as_editors_save_them(run, content: bytes) -> None:
     assert run("kv", "import", "-", stdin=content).exit_code == 0
     assert stored(run) == {"a": "grüß".encode(), "b": b"\xff"}
@@ -180,6 +184,7 @@ def test_files_are_read_as_editors_save_them(run, content: bytes) -> None:
         pytest.param(b'{"key": "c", "value": "%s"}' % (b"v" * 65536), "line 4: the cluster refuses", id="too large"),
     ],
 )
+@pytest.mark.thorough(keep_one_in=2)
 def test_a_bad_line_is_named_before_anything_is_written(run, line: bytes, message: str) -> None:
     refused = run("kv", "import", "-", stdin=LINES.encode() + b"\r\n" + line)
     assert (refused.exit_code, stored(run)) == (2, {})
@@ -222,6 +227,7 @@ def test_the_output_of_etcdctl_is_imported(run) -> None:
     assert run("kv", "export", "app/leader").stdout == '{"key":"app/leader","value":"ann","ttl_ms":3600000}\n'
 
 
+@pytest.mark.thorough
 def test_a_list_without_values_is_imported_only_on_request(run) -> None:
     def etcd_list(**fields: str) -> str:
         return json.dumps({"header": {}, "kvs": [{"key": "YQ==", "mod_revision": 2, **fields}], "count": 1})
@@ -255,7 +261,7 @@ def test_keys_are_read_at_an_earlier_revision(run) -> None:
 
 
 @pytest.mark.parametrize("refusal", [None, errors.Compacted("too old"), errors.LevelTooLow("an older node")])
-@pytest.mark.thorough(unless="refusal2")
+@pytest.mark.thorough
 def test_an_export_is_of_one_revision_unless_it_is_stale(run, monkeypatch: pytest.MonkeyPatch, refusal) -> None:
     read_range = key_ranges.read_range
 

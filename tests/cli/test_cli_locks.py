@@ -140,6 +140,7 @@ def test_a_command_that_keeps_all_its_words_is_run(raftkit, line, name):
     assert raftkit.cluster.calls[-1] == ("lock", (name, 0.0))
 
 
+@pytest.mark.thorough
 def test_a_shared_lock_runs_beside_readers_but_not_beside_a_writer(raftkit: Any, serving: Any) -> None:
     def status_of(*flags: str) -> int:
         return raftkit("lock", "report", "--wait", "0", *flags, "--", PYTHON, "-c", "", endpoint=url).exit_code

@@ -22,6 +22,7 @@ from repository.docs.machines import write_own_wheels
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_each_machine_gets_a_folder_that_is_valid_without_a_warning(raftkit: Any) -> None:
     raftkit("node", "init", "n1=10.0.0.1", "n2=n2.example:7500", "n3=[2001:db8::3]", "--cluster", "Zürich")
     for node_id in ("n1", "n2", "n3"):
@@ -58,6 +59,7 @@ def _setting(name: str) -> str:
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 @pytest.mark.parametrize("folder", ["bin", "my tools", "100%n $HOME;ü"])
+@pytest.mark.thorough(unless="my tools")
 def test_systemd_finds_the_programs_of_the_unit(raftkit: Any, folder: str) -> None:
     program = Path(folder, "raftkit").resolve()
     program.parent.mkdir()
@@ -69,12 +71,14 @@ def test_systemd_finds_the_programs_of_the_unit(raftkit: Any, folder: str) -> No
 
 
 @pytest.mark.parametrize("program", ["bin/raftkit", "-raftkit", "/opt/", "/it's/raftkit", "/a\\b", "/a\nUser=root"])
+@pytest.mark.slow
 def test_a_program_that_systemd_cannot_run_creates_no_files(raftkit: Any, program: str) -> None:
     assert "--program" in raftkit.json("node", "init", "n1=10.0.0.1", f"--program={program}", code=9)["error"]["hint"]
     assert not list(Path().iterdir())
 
 
 @pytest.mark.skipif(os.name != "posix", reason="needs a shell")
+@pytest.mark.slow
 def test_a_reload_sends_sighup_with_nothing_but_a_shell(raftkit: Any) -> None:
     raftkit("node", "init", "n1=10.0.0.1")
     # Under nohup, a child would inherit that the signal is ignored.
@@ -86,12 +90,14 @@ def test_a_reload_sends_sighup_with_nothing_but_a_shell(raftkit: Any) -> None:
 
 
 @pytest.mark.parametrize(("address", "granted"), [("10.0.0.1", ""), ("https://n1.example", "CAP_NET_BIND_SERVICE")])
+@pytest.mark.slow
 def test_the_service_may_listen_on_its_port(raftkit: Any, address: str, granted: str) -> None:
     raftkit("node", "init", f"n1={address}")
     assert _setting("AmbientCapabilities") == _setting("CapabilityBoundingSet") == granted
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_with_autopilot_all_known_nodes_are_seeds_and_none_begins_a_cluster(raftkit: Any) -> None:
     notes = raftkit("node", "init", "n1=10.0.0.1", "n2=10.0.0.2", "--autopilot").stderr
     assert "--expect 2" in notes
@@ -151,6 +157,7 @@ def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftk
     assert f"\nExecStart={program} node run -c " in Path("etc/systemd/system/raftkit.service").read_text()
 
 
+@pytest.mark.slow
 def test_nothing_is_overwritten_and_no_second_cluster_begins_beside_the_first(raftkit: Any) -> None:
     raftkit("node", "init", "n1=10.0.0.1", "--cluster", "demo")
     ca, tokens = Path("certs/ca.pem").read_text(), Path("tokens").read_text()
@@ -169,6 +176,7 @@ def test_an_invalid_address_creates_no_files(raftkit: Any, address: str) -> None
     assert not list(Path().iterdir())
 
 
+@pytest.mark.slow
 def test_a_joining_node_that_conflicts_with_the_others_gets_a_warning(raftkit: Any) -> None:
     raftkit.json("node", "init", "n1=10.0.0.1")
     Path("stray").mkdir()
@@ -187,6 +195,7 @@ def test_a_joining_node_needs_the_folder_of_the_first_nodes(raftkit: Any) -> Non
     assert (done.exit_code, "a new CA was made" in done.stderr) == (0, True)
 
 
+@pytest.mark.slow
 def test_an_added_node_gets_the_class_and_the_shared_settings_of_its_cluster(raftkit: Any) -> None:
     raftkit.json("node", "init", "n1=10.0.0.1", "--autopilot", "--state-machine", "import:shop:Shop")
     first = Path("n1/raftkit.toml")
@@ -201,6 +210,7 @@ def test_an_added_node_gets_the_class_and_the_shared_settings_of_its_cluster(raf
     assert (added.plugins_disable, added.tags) == (["redis"], {})
 
 
+@pytest.mark.slow
 def test_an_added_node_gets_a_class_that_only_some_folders_name_with_a_warning(raftkit: Any) -> None:
     raftkit.json("node", "init", "n1=10.0.0.1")
     raftkit.json("node", "init", "n2=10.0.0.2", "--join", "--state-machine", "import:shop:Shop")
@@ -219,6 +229,7 @@ def test_an_added_node_gets_a_class_that_only_some_folders_name_with_a_warning(r
         ("app/shop.py:Shop", "import:MODULE:CLASS"),
     ],
 )
+@pytest.mark.slow
 def test_a_state_machine_that_no_node_could_run_creates_no_files(raftkit: Any, name: str, hint: str) -> None:
     before = set(Path().iterdir())
     assert hint in raftkit.json("node", "init", "n1=10.0.0.1", "--state-machine", name, code=9)["error"]["hint"]
@@ -249,6 +260,7 @@ def with_wheels(raftkit: Any) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize(("module", "warns"), [("shop.rules", False), ("shop", False), ("shop.rule", True)])
+@pytest.mark.slow
 def test_each_folder_gets_the_wheels(raftkit: Any, with_wheels: tuple[str, ...], module: str, warns: bool) -> None:
     expected = {path.name: path.read_bytes() for path in Path("dist").iterdir()}
     own = shutil.move("dist/shop-1.0-py3-none-any.whl", ".")
@@ -276,6 +288,7 @@ def test_unusable_wheels_create_no_files(raftkit: Any, with_wheels: tuple[str, .
 
 
 @pytest.mark.parametrize(("role", "names"), [("write", ["web", "ops"]), ("admin", ["web"])])
+@pytest.mark.slow
 def test_tokens_made_in_advance_reach_the_nodes_with_one_admin(raftkit: Any, role: str, names: list[str]) -> None:
     raftkit.json("token", "new", "web", "--role", role)
     raftkit.json("node", "init", "n1=10.0.0.1")
@@ -284,6 +297,7 @@ def test_tokens_made_in_advance_reach_the_nodes_with_one_admin(raftkit: Any, rol
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_cluster_is_saved_only_as_a_context_that_is_named_and_new(raftkit: Any) -> None:
     def init(folder: str, *words: str) -> str:
         return str(raftkit("node", "init", *words, "--out", folder, endpoint=None).stderr)

@@ -113,6 +113,7 @@ async def test_a_lost_folder_is_damage_even_if_its_files_had_other_names(tmp_pat
         assert raised.value.is_damage
 
 
+@pytest.mark.thorough
 async def test_verify_finds_damage_that_a_checkpoint_copies_and_its_hint_works(raftkit, tmp_path):
     async with with_a_note(tmp_path) as cluster:
         folder, verify = tmp_path / "n1/notes", on_n1(cluster, "storage", "verify")
@@ -127,6 +128,7 @@ async def test_verify_finds_damage_that_a_checkpoint_copies_and_its_hint_works(r
         assert await (await cluster.start("n1")).read(0, timeout=30) == ["a note"]
 
 
+@pytest.mark.thorough
 async def test_verify_does_not_advise_to_move_a_folder_that_has_the_log(raftkit, tmp_path):
     async with with_a_note(tmp_path, storage="segments:notes/log") as cluster:
         flip(next(tmp_path.glob("n1/notes/tables/*")))
@@ -134,7 +136,7 @@ async def test_verify_does_not_advise_to_move_a_folder_that_has_the_log(raftkit,
 
 
 @pytest.mark.parametrize(("error", "code"), [(Exception("Corruption"), 10), (NotImplementedError(), 0), (None, 0)])
-@pytest.mark.thorough(unless="None-0")
+@pytest.mark.thorough
 async def test_verify_fails_if_the_digest_does_but_needs_none(raftkit, tmp_path, monkeypatch, error, code):
     def digest(self):
         if error is not None:
@@ -145,6 +147,7 @@ async def test_verify_fails_if_the_digest_does_but_needs_none(raftkit, tmp_path,
         assert ("Corruption" in await printed(raftkit, *on_n1(cluster, "storage", "verify"), code=code)) == bool(code)
 
 
+@pytest.mark.thorough
 async def test_verify_accepts_a_digest_that_would_write(raftkit, tmp_path, monkeypatch):
     def digest(self):
         with closing(sqlite3.connect(":memory:")) as cache:
@@ -167,7 +170,7 @@ async def test_verify_accepts_a_digest_that_would_write(raftkit, tmp_path, monke
         (*[StorageError("its own cause")] * 2, 10),
     ],
 )
-@pytest.mark.thorough(keep_one_in=4)
+@pytest.mark.thorough
 async def test_verify_takes_no_transient_error_for_damage(raftkit, tmp_path, monkeypatch, caplog, error, cause, code):
     def digest(self):
         raise error from cause
@@ -188,6 +191,7 @@ async def test_verify_shows_its_progress_in_the_state(raftkit, tmp_path, monkeyp
         assert "seconds of reading the rows: 1" in output
 
 
+@pytest.mark.thorough
 async def test_a_backup_of_a_stopped_node_awaits_its_checkpoint(raftkit, tmp_path):
     async with with_a_note(tmp_path) as cluster:
         raft = await cluster.start("n1")
@@ -230,6 +234,7 @@ async def test_stores_may_lie_side_by_side(raftkit, tmp_path):
             await command(raftkit, *migration(cluster, source, target))
 
 
+@pytest.mark.thorough
 async def test_a_migration_that_an_older_release_has_begun_there_is_finished(raftkit, tmp_path, monkeypatch):
     async def interrupted(store):
         raise StorageError("interrupted")

@@ -13,6 +13,7 @@ VALUE = "x" * 600 + "\n\x1b[31m old-db "
 
 
 @pytest.mark.parametrize("words", [("list",), ("watch", "--limit", "2")])
+@pytest.mark.slow
 def test_a_pipe_gets_each_value_whole_on_one_line(raftkit, words):
     for key in "ab":
         raftkit("kv", "put", key, VALUE)

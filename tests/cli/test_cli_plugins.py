@@ -115,6 +115,7 @@ def test_check_lists_skipped_cases_and_simulates_power_losses_on_request(
         ("https", "test_t1_hello_says_who_is_there"),  # two nodes, each with a certificate
     ],
 )
+@pytest.mark.thorough(unless="sqlite-kv-test_m4_a_restored_machine_goes_on")
 def test_check_gives_every_adapter_its_own_location(raftkit: Any, target: str, case: str) -> None:
     assert [check["summary"] for check in raftkit.json("plugins", "check", target, "-k", case)["data"]["checks"]] == [
         "1 passed"
@@ -154,6 +155,7 @@ def test_check_fails_if_no_case_matches(raftkit: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_check_never_writes_to_a_location_that_may_hold_data(raftkit: Any, tmp_path: Path) -> None:
     document = raftkit.json("plugins", "check", f"sqlite://{tmp_path}/n1.db", code=9)
     assert "{case}" in document["error"]["hint"]

@@ -113,6 +113,7 @@ def test_every_field_of_a_suggested_command_is_quoted():
         ("snapshot restore state --id n2 --data-dir @/data --yes", ["@/data"]),
     ],
 )
+@pytest.mark.thorough(keep_one_in=5)
 def test_the_commands_in_hints_keep_a_folder_with_a_space_whole(raftkit, keeper, line, expected):
     folder = Path("ann's files").absolute()
     (folder / "local").mkdir(parents=True)

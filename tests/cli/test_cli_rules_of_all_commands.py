@@ -69,6 +69,7 @@ READERS = {
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_every_reader_of_backups_takes_standard_input_and_gzip(raftkit, backups):
     with_from = {name for name, parameter in parameters_of_type(click.Path) if "--from" in parameter.opts}
     assert {name for name, _ in parameters_of_type(BackupPath)} == set(READERS) | with_from | TESTED_ELSEWHERE
@@ -151,6 +152,7 @@ def test_no_owner_changes_through_a_link_or_for_a_file_that_was_not_written():
 
 
 @pytest.mark.parametrize(("variable", "value"), [("RAFTKIT_CONTEXT", "prod"), ("RAFTKIT_ENDPOINTS", "fake://n1")])
+@pytest.mark.slow
 def test_a_flag_beats_a_variable_before_and_after_the_command(raftkit, cluster, monkeypatch, variable, value):
     raftkit.json("context", "set", "prod")
     raftkit.json("context", "set", "staging", endpoint="fake://n2")

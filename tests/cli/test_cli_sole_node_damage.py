@@ -65,6 +65,7 @@ async def test_a_damaged_row_is_found_and_rebuilt(raftkit, tmp_path):
         await move_away_and_start(raftkit, cluster)
 
 
+@pytest.mark.thorough
 async def test_a_damaged_snapshot_beside_the_whole_log_is_not_needed(raftkit, tmp_path):
     async with sole_node(tmp_path, "kv") as cluster:
         await cluster.snapshot(cluster.rafts["n1"])

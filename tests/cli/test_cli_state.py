@@ -41,6 +41,7 @@ def lines(result):
     return [json.loads(line) for line in result.stdout.split("\n")[:-1]]
 
 
+@pytest.mark.thorough
 def test_a_record_is_put_back_from_a_backup(run, tmp_path):
     file = str(tmp_path / "saved")
     run("snapshot", "save", file)
@@ -105,6 +106,7 @@ def test_an_interrupted_reader_of_a_file_reports_no_damage(raftkit, monkeypatch)
     assert (ended.exit_code, "nothing was changed" in ended.stderr) == (130, True)
 
 
+@pytest.mark.thorough
 def test_users_text_stays_text_in_a_terminal(run, monkeypatch):
     monkeypatch.setattr(output, "is_terminal", lambda _: True)
     for words in "get bookings 1", "export", "changes --no-follow", "delete bookings 1 --dry-run", f"get stock {TEXT}":
@@ -125,6 +127,7 @@ class Handwritten(SimpleStateMachine):
 
 
 @pytest.mark.parametrize("machine", ["kv", Handwritten])
+@pytest.mark.thorough(unless="^kv$")
 def test_other_machines_are_no_class(raftkit, serving, machine, tmp_path):
     with serving(machine) as url:
         raftkit("--timeout", "30s", "snapshot", "save", file := str(tmp_path / "saved"), endpoint=url)
@@ -132,6 +135,7 @@ def test_other_machines_are_no_class(raftkit, serving, machine, tmp_path):
             assert "not a replicated class" in raftkit("--timeout", "30s", "state", *words, endpoint=url).stderr
 
 
+@pytest.mark.thorough
 def test_blocking_readers_and_a_nodes_backup_have_the_same_changes(raftkit, tmp_path):
     (url,) = free_urls(1)
     folder, file = tmp_path / "n1", str(tmp_path / "n1.backup")
@@ -169,6 +173,7 @@ class Depot(Replicated, name="depot/1", run_on="leader"):
     seen: ExpiringDict[str, int]
 
 
+@pytest.mark.thorough
 def test_a_part_is_one_row_unless_all_attributes_are_asked_for(raftkit, serving, tmp_path):
     with serving(Depot) as url:
         run = partial(raftkit, "--timeout", "30s", endpoint=url)

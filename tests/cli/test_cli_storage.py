@@ -106,6 +106,7 @@ def test_a_durable_machine_of_another_cluster_names_the_flag(raftkit: Any, keepe
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_restored_store_of_a_durable_machine_is_recovered_before_the_machine_has_data(
     raftkit: Any, keeper: Any
 ) -> None:
@@ -169,6 +170,7 @@ def test_a_missing_store_is_not_created(raftkit: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_backup_is_restored_elsewhere_as_another_store(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     before = raftkit.json("storage", "verify", "--id", "n1")["data"]
@@ -218,6 +220,7 @@ def test_an_interrupted_copy_hints_to_run_it_again(raftkit: Any, keeper: Any, mo
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_migrated_store_keeps_its_id_and_the_old_one_is_retired(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     before = raftkit.json("storage", "verify", "--id", "n1")["data"]
@@ -234,6 +237,7 @@ def test_a_migrated_store_keeps_its_id_and_the_old_one_is_retired(raftkit: Any, 
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_recovery_says_what_it_would_do_and_then_does_it(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", "n2", "n3")
     plan = raftkit("recover", "raftkit-data/n1")
@@ -250,6 +254,7 @@ def test_a_recovery_says_what_it_would_do_and_then_does_it(raftkit: Any, keeper:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_recovery_that_broke_off_is_run_again_to_its_end(raftkit: Any, keeper: Any, monkeypatch: Any) -> None:
     keeper.make("n1", "n2", "n3")
     from raftkit_core.offline import recover
@@ -285,6 +290,7 @@ def test_a_folder_without_a_store_stays_as_it_is(raftkit: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_of_several_stores_the_newest_survives_and_the_others_are_retired(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", "n2", "n3")
     last = raftkit.json("storage", "info", "--id", "n2")["data"]["log"]["last"]["index"]
@@ -297,6 +303,7 @@ def test_of_several_stores_the_newest_survives_and_the_others_are_retired(raftki
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_snapshot_is_saved_looked_into_and_restored(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
     raftkit.cluster.serve_snapshot(Path("state.snapshot"))

@@ -75,6 +75,7 @@ def test_status_uses_the_leaders_report_for_a_node_that_refuses_the_token(raftki
     assert "tolerates 0 more failures; n3 does not answer" in raftkit.json("status")["data"]["verdict"]
 
 
+@pytest.mark.slow
 def test_status_trusts_a_leader_with_a_quorum_if_the_other_nodes_are_unreachable(raftkit: Any) -> None:
     """This happens through a tunnel to one node. The hint must not suggest recovering a cluster that works."""
     raftkit.cluster.down = {"n1", "n3"}
@@ -101,6 +102,7 @@ def test_status_trusts_a_leader_with_a_quorum_if_the_other_nodes_are_unreachable
     ],
     ids=str,
 )
+@pytest.mark.thorough(keep_one_in=2)
 def test_health_is_an_exit_status(raftkit: Any, harm: dict[str, Any], status: int, code: str | None) -> None:
     vars(raftkit.cluster).update(harm)
     document = raftkit.json("health", code=status)
@@ -160,6 +162,7 @@ def test_status_of_a_node_in_no_cluster_says_how_to_begin_one(raftkit: Any) -> N
     assert [node["id"] for node in raftkit.json("status")["data"]["nodes"]] == ["n1"]
 
 
+@pytest.mark.slow
 def test_colours_appear_only_when_asked_for(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "\x1b[" not in raftkit("status").stdout
     assert "\x1b[" in raftkit("status", "--color", "always").stdout
@@ -244,6 +247,7 @@ def test_member_add_waits_until_the_learner_has_caught_up(raftkit: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_member_add_makes_a_voter_once_it_has_caught_up(raftkit: Any) -> None:
     result = raftkit("member", "add", "n4", "fake://n4", "--voter")
     assert "after : 4 voters (n1, n2, n3, n4), quorum 3, tolerates 1 failed" in result.stderr
@@ -434,6 +438,7 @@ def test_a_token_is_read_from_its_file(raftkit: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("250ms", 0.25), ("5s", 5.0), ("2m", 120.0), ("3", 3.0)])
+@pytest.mark.slow
 def test_the_timeout_option_parses_durations_and_rejects_other_text(text: str, seconds: float, raftkit: Any) -> None:
     raftkit("kv", "get", "k", "--timeout", text)
     assert raftkit.cluster.options[-1]["timeout"] == seconds

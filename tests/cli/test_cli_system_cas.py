@@ -33,7 +33,7 @@ finally:
 @pytest.mark.parametrize(
     ("scheme", "has_plugins", "reads_them"), [("http", False, False), ("https", False, True), ("http", True, True)]
 )
-@pytest.mark.thorough(unless="https-False-True-None")
+@pytest.mark.thorough
 def test_the_cas_are_read_only_for_tls_or_beside_a_plugin(scheme, has_plugins, reads_them, given, tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "SSL_CERT_FILE"}
     environment |= {"RAFTKIT_CONFIG_DIR": str(tmp_path)} | ({"SSL_CERT_FILE": given} if given else {})

@@ -240,7 +240,7 @@ def test_a_copy_with_another_secret_or_with_damage_is_named_and_left_alone(raftk
 
 @pytest.mark.slow
 @pytest.mark.parametrize("groups", [["default"], ["default", "east"], ["east", "west"]], ids="+".join)
-@pytest.mark.thorough(unless="^default$")
+@pytest.mark.thorough
 def test_status_shows_a_file_that_no_node_could_reload_and_only_an_admin_sees_its_path(raftkit, monkeypatch, groups):
     monkeypatch.setattr(network, "RELOAD_INTERVAL", 0.02)
     monkeypatch.setattr(SystemClock, "monotonic", staticmethod(time.monotonic))  # the nodes run in threads

@@ -111,6 +111,7 @@ def posted(url, body):
         ("2031-05-06T09:30Z", "2031-05-06 09:30:00+00:00"),
     ],
 )
+@pytest.mark.thorough(unless=r"2031-05-06T09:30Z-2031-05-06 09:30:00\+00:00")
 def test_a_time_may_lack_its_seconds(run, url, typed, meant):
     assert run("call", "remind", f"when={typed}").stdout == f"{meant}\n"
     assert meant in posted(f"{url}/v1/commands/remind", {"when": typed})

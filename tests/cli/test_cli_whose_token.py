@@ -28,6 +28,7 @@ def _tokens(raftkit, monkeypatch):
         ("", "variable"),
     ],
 )
+@pytest.mark.slow
 def test_a_flag_beats_the_variable(raftkit, cluster, options, token):
     raftkit.json("status", *options.split(), endpoint=None)
     assert {each["token"] for each in cluster.options} == {token}

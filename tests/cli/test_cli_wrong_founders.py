@@ -11,7 +11,7 @@ from raftkit_core.testing.ports import free_urls
 
 @pytest.mark.slow
 @pytest.mark.parametrize("address", ["127.0.0.1:7402", "http://me:secret@127.0.0.1:7402"])
-@pytest.mark.thorough(unless=r"http://me:secret@127\.0\.0\.1:7402")
+@pytest.mark.thorough(unless=r"^http://me:secret@127\.0\.0\.1:7402$")
 def test_a_start_has_the_words_of_config_check(raftkit, address):
     first, own = free_urls(2)
     Path("n2.toml").write_text(

@@ -62,7 +62,7 @@ def has_digits(shown, place, number):
 
 @pytest.mark.parametrize("place", ALL)
 @pytest.mark.parametrize("node", ["on_leader", "on_every_node"])
-@pytest.mark.thorough(unless="^on_leader-in_generic$")
+@pytest.mark.thorough
 def test_commands_queries_and_watches(request, node, place):
     url = request.getfixturevalue(node)
     for number in "25.10", LONG, "12.5":
@@ -81,6 +81,7 @@ def test_commands_queries_and_watches(request, node, place):
 
 
 @pytest.mark.parametrize("place", ALL)
+@pytest.mark.thorough(keep_one_in=3)
 def test_corrections(on_leader, place):
     for number in "25.10", LONG:
         check = stored(on_leader, place, number)["check"]
@@ -91,7 +92,7 @@ def test_corrections(on_leader, place):
 
 
 @pytest.mark.parametrize("place", ALL)
-@pytest.mark.thorough(unless="^wrapped_root$")
+@pytest.mark.thorough
 def test_the_command_line(raftkit, on_leader, place):
     for number in "25.10", LONG:
         value = ALL[place][1].replace("N", number)
@@ -154,6 +155,7 @@ def test_a_check_sees_the_digits_that_the_command_would(ledger):
         post(ledger, "check-command/book", '{"type": 1.5, "cost": {"price": 1.0000000000000000001}}')
 
 
+@pytest.mark.thorough
 def test_a_correction_keeps_the_digits_of_fields_items_and_keys(raftkit, ledger):
     def corrected(*words):
         raftkit.json("state", "set", *words, "--yes", endpoint=ledger)

@@ -52,6 +52,7 @@ READERS = [
 @example(FORMS[0], "redis", "zqx/=zqx://zqx:4711")
 @example(FORMS[4], "redis", "//zqx")
 @example(FORMS[4], "redis", "//zqx:4711")
+@pytest.mark.thorough
 def test_no_reader_of_urls_shows_a_password(form, scheme, password):
     assume("=zqx://" not in password.partition("?")[2])  # that is a valid option with a URL of its own
     for read in READERS:

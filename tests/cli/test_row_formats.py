@@ -303,6 +303,7 @@ def test_an_argument_in_json_keeps_its_digits_too():
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_each_format_is_loaded(raftkit, serving):
     row = '{"id":1,"price":100.00,"weight":19.989999999999998436}'
     with serving(Shop) as url:

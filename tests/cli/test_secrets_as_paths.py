@@ -75,6 +75,7 @@ def test_arguments_of_a_program(secret, unused_port):
 
 @pytest.mark.slow
 @each_secret
+@pytest.mark.thorough(unless="key in base64")
 def test_options_and_settings(raftkit, secret):
     def output_of(*words):
         done = raftkit("-v", *words, endpoint=None)
@@ -98,6 +99,7 @@ def test_options_and_settings(raftkit, secret):
 @pytest.mark.slow
 @each_secret
 @pytest.mark.parametrize("written", [str, quote])
+@pytest.mark.thorough(keep_one_in=3)
 def test_options_of_a_redis_url(secret, written, unused_port):
     for name in "ca", "cert", "key", "password_file":
         url = f"rediss://127.0.0.1:{unused_port}/0?{name}={written(secret)}&timeout_ms=1"
@@ -168,6 +170,7 @@ def test_a_file_may_have_a_hexadecimal_name(raftkit):
     SyncClient(["https://127.0.0.1:1"], token_file=HEXADECIMAL)
 
 
+@pytest.mark.slow
 def test_settings_load_while_the_volume_with_their_credentials_is_not_mounted(tmp_path):
     tokens = tmp_path / "secrets" / "raftkit" / "access-tokens-of-production"
     assert parse_node_file(f"[security]\ntokens = {json.dumps(str(tokens))}").security.tokens == tokens

@@ -28,6 +28,7 @@ async def test_invalid_http_is_neither_echoed_nor_logged(caplog):
 
 
 @pytest.mark.real_io
+@pytest.mark.slow
 async def test_unsent_bytes_include_those_below_tls(request):
     """asyncio's ``_ssl_protocol._transport``."""
     if request.config.getoption("--loop") == "uvloop":

@@ -58,7 +58,7 @@ def node(machine: str, store: Any) -> Any:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv", "redis-kv"])
-@pytest.mark.thorough(unless=r"-kv-0")
+@pytest.mark.thorough(unless=r"^redis-7\.0\.15-kv-0$")
 async def test_a_read_at_a_revision_equals_the_model(
     machine: str, seed: int, store: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,6 +86,7 @@ async def refusal_hint(store: Any) -> str:
         ("proto-max-bulk-len", "1048576"),
     ],
 )
+@pytest.mark.thorough(unless=r"redis-7\.0\.15-maxmemory-policy-allkeys-lru")
 async def test_a_followed_hint_keeps_every_key(start_configured: Any, store_at: Any, name: str, bad: str) -> None:
     server = start_configured(**({"appendonly": "yes"} | {name: bad}))
     fill(server)

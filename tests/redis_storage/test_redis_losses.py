@@ -84,7 +84,7 @@ async def test_a_state_without_keys_is_no_loss(server, tmp_path):
 
 
 @pytest.mark.parametrize("outage", ["SIGSTOP", "CLIENT PAUSE", "loading"])
-@pytest.mark.thorough(unless=r"-CLIENT PAUSE")
+@pytest.mark.thorough
 async def test_a_write_is_made_once_after_an_outage_beyond_the_timeout(server, tmp_path, outage):
     async with on(server, tmp_path, "&timeout_ms=1s") as cluster:
         raft = cluster.rafts["n1"]

@@ -178,7 +178,7 @@ def random_outage(random):
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-@pytest.mark.thorough(unless=r"-1")
+@pytest.mark.thorough
 def test_a_node_makes_each_write_once_through_pauses_restarts_and_delays(run, tmp_path, seed):
     random = Random(seed)
     place = f"127.0.0.1:{PORT}"

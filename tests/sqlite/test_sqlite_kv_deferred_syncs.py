@@ -133,7 +133,7 @@ async def overlapping_lists(machine):
 
 
 @pytest.mark.parametrize("syncs", ["every batch", "deferred", "asked for often"])
-@pytest.mark.thorough(unless="asked for often")
+@pytest.mark.thorough
 async def test_overlapping_lists_do_not_let_the_write_ahead_log_grow(tmp_path, monkeypatch, syncs):
     monkeypatch.setattr("raftkit_sqlite.kv_gate.GATE_WAIT_SECONDS", 60)
     async with opened(tmp_path, SqliteKvOptions(wal_autocheckpoint=200)) as machine:

@@ -31,6 +31,7 @@ async def kill(cluster):
 
 @pytest.mark.parametrize("statement", ["VACUUM", "PRAGMA wal_checkpoint(TRUNCATE)", "SELECT * FROM meta"])
 @pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_killed_node_starts_after_another_program(tmp_path, statement, when):
     async with lone_node(tmp_path) as cluster:
         await cluster.write(40)

@@ -56,6 +56,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.thorough
 def test_a_second_process_is_refused_at_once_and_told_node_process_and_host(tmp_path: Path, monkeypatch) -> None:
     busy_timeouts = []
 

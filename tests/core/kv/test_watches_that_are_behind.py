@@ -24,6 +24,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 @pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.slow
 async def test_readers_at_any_distance_get_the_changes_of_a_full_scan(seed, monkeypatch):
     random = Random(seed)
     for name, choices in {

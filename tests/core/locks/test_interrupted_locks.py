@@ -121,7 +121,7 @@ async def attempt_in_task(lock, form, injection, work):
 
 @CASES
 @pytest.mark.parametrize("way", [pytest.param("SyncClient", marks=SLOW), "SyncRaft"])
-@pytest.mark.thorough(unless="SyncRaft-with-False")
+@pytest.mark.thorough
 def test_an_exception_at_any_step_of_a_thread_leaks_no_lock(node, way, form, is_taken):
     raft, url = node
 

@@ -190,7 +190,7 @@ async def test_each_limit_error_names_the_limit_and_held_locks_stay() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hours", [(1, 2), (-48,)], ids=["twice", "with a clock that is behind"])
-@pytest.mark.thorough(unless="with a clock that is behind")
+@pytest.mark.thorough
 async def test_tokens_rise_across_restored_and_rebuilt_clusters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hours: tuple[int, ...]
 ) -> None:

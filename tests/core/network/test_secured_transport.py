@@ -174,6 +174,7 @@ async def test_changed_first_messages_get_nothing_and_log_no_bug(seed, caplog):
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
+@pytest.mark.thorough
 async def test_the_start_line_takes_an_address_with_its_client_port():
     peers = {name: new_url() for name in ("n1", "n2", "n3")}
     clients = {name: f"https://127.0.0.1:{port}" for name, port in zip(peers, free_ports(3), strict=True)}

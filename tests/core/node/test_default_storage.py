@@ -56,6 +56,7 @@ async def test_without_sqlite_no_new_log_begins_beside_a_database(tmp_path):
 
 
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db", "segments:a%20%3Fb", "segments://{}/disk"])
+@pytest.mark.thorough(unless="segments:a%20%3Fb")
 async def test_nodes_and_commands_find_the_log_of_the_folder(storage, tmp_path):
     await write(tmp_path / "n1", storage=storage.format(tmp_path))
     assert await read(tmp_path / "n1") == b"value"
@@ -63,6 +64,7 @@ async def test_nodes_and_commands_find_the_log_of_the_folder(storage, tmp_path):
 
 
 @pytest.mark.parametrize(("old", "new"), [("sqlite:raft.db", "segments:log"), ("segments:log", "sqlite:raft.db")])
+@pytest.mark.thorough(unless=r"sqlite:raft\.db-segments:log")
 async def test_a_moved_log_is_found_beside_its_retired_copy(old, new, tmp_path):
     await write(tmp_path, storage=old)
     await raftkit(tmp_path, "storage", "migrate", "--from", old, "--to", new)

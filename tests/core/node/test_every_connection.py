@@ -108,7 +108,7 @@ def node():
 
 @pytest.mark.parametrize("calls", [a_command, a_query, a_wait, a_watch, a_worker])
 @pytest.mark.parametrize(("handle", "way"), CONNECTIONS)
-@pytest.mark.thorough(keep_one_in=4)
+@pytest.mark.thorough(unless="^Raft-leadership-a_watch$")
 def test_a_connection_serves_a_call(node, handle, way, calls, request):
     raft, url, host = node
     done = blocked if handle.startswith("Sync") else awaited

@@ -180,6 +180,7 @@ async def test_a_plain_with_inside_an_event_loop_is_refused_and_suggests_async_w
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_script_runs_a_node_with_plain_calls() -> None:
     with virtual("script", initial_cluster={"n1": Node("memory:script/n1")}) as raft:
         assert raft.write(Put("jobs/1", b"new")).data.changed
@@ -206,6 +207,7 @@ def test_a_script_runs_a_node_with_plain_calls() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_a_script_calls_a_replicated_class() -> None:
     members = {"n1": Node("memory:tally/n1")}
     with virtual("tally", state_machine=Tally, initial_cluster=members) as raft:
@@ -218,6 +220,7 @@ def test_a_script_calls_a_replicated_class() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_raise_if_lost_raises_in_a_thread_after_its_node_has_failed() -> None:
     with virtual("lost", initial_cluster={"n1": Node("memory:lost/n1")}) as raft:
 

@@ -35,7 +35,7 @@ async def use(raft):
 
 
 @pytest.mark.parametrize("name", RIGHT)
-@pytest.mark.thorough(keep_one_in=5)
+@pytest.mark.thorough(unless="^services$")
 async def test_a_mistake_leaves_the_folder_usable(tmp_path, name):
     for number, wrong in enumerate(each for each in mistakes(RIGHT[name]) if each is not None):
         print(name, wrong)

@@ -84,7 +84,7 @@ def every_call(cluster: MemoryCluster, raft: Raft) -> list[tuple[str, Awaitable[
 @pytest.mark.claim("fault-G3")
 @pytest.mark.parametrize("resists", [False, True], ids=["", "resisting"])
 @pytest.mark.parametrize("hanging", ["apply", "query", "digest", "snapshot", "write", "read", "source", "info"])
-@pytest.mark.thorough(keep_one_in=2)
+@pytest.mark.thorough(unless="^query-resisting$")
 async def test_calls_and_shutdown_end_in_time_whichever_plugin_hangs(hanging: str, resists: bool) -> None:
     with gate(resists=resists) as hang:
 

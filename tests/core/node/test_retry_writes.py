@@ -72,6 +72,7 @@ def sessions_of(raft):
 @pytest.mark.virtual_time
 @both_forms(Till)
 @pytest.mark.parametrize("retry_writes", [True, False])
+@pytest.mark.slow
 async def test_only_the_option_lets_commands_survive_their_leader(kind, retry_writes):
     async with retrying(machine=kind, retry_writes=retry_writes) as (cluster, leader, follower):
         till = kind(follower)

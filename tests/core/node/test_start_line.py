@@ -77,6 +77,7 @@ class Machines(AsyncExitStack):
 
 
 @pytest.mark.parametrize("seed", seeds(12))
+@pytest.mark.slow
 async def test_a_first_start_under_crashes_and_a_lost_disk_makes_one_cluster_at_most(seed):
     random = Random(seed)
     async with Machines(random) as machines:
@@ -109,6 +110,7 @@ async def has_written(machines):
     return False
 
 
+@pytest.mark.slow
 async def test_one_line_grows_from_one_machine_to_three_and_takes_back_the_first_after_a_lost_disk():
     async with Machines() as machines:
         await (await machines.start("n1", ["n1"])).kv_put("a", b"1", timeout=30)
@@ -127,6 +129,7 @@ async def test_one_line_grows_from_one_machine_to_three_and_takes_back_the_first
             await machines.start("n1", ["n1"])
 
 
+@pytest.mark.slow
 async def test_the_settings_give_only_the_first_policy(caplog):
     async with Machines() as machines:
         for policy in AutopilotPolicy(replace_after_ms=50_000), AutopilotPolicy(replace_after_ms=70_000):
@@ -138,6 +141,7 @@ async def test_the_settings_give_only_the_first_policy(caplog):
         assert "only the first one" in caplog.text
 
 
+@pytest.mark.slow
 async def test_founders_with_overlapping_lists_do_not_both_bootstrap():
     async with Machines() as machines:
         for name, listed in ("n1", ["n1", "n3"]), ("n2", ["n2", "n3"]), ("n3", ALL):

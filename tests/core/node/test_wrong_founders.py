@@ -24,6 +24,7 @@ def warnings_in(caplog):
 
 
 @pytest.mark.parametrize("name", RIGHT)
+@pytest.mark.slow
 async def test_each_node_names_an_invalid_address_once_and_tells_its_callers(name, caplog):
     async with node(name, RIGHT | {"n2": Node("wire://n2")}) as raft:
         (warning,) = warnings_in(caplog)
@@ -49,6 +50,7 @@ async def test_a_check_that_fails_in_a_plugin_does_not_stop_the_start(monkeypatc
         ("other cluster", f"n2 at {HUB}/n2: n1 has the cluster name 'default', but n2 has 'other'"),
     ],
 )
+@pytest.mark.slow
 async def test_a_first_start_names_an_address_at_which_another_node_answers(mistake, words, caplog):
     wrong = {"swapped": {"n2": RIGHT["n3"], "n3": RIGHT["n2"]}, "twice": {"n2": RIGHT["n3"]}}.get(mistake, {})
     config = Config() if wrong else Config(cluster="other")
@@ -59,6 +61,7 @@ async def test_a_first_start_names_an_address_at_which_another_node_answers(mist
 
 
 @pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.slow
 async def test_the_first_node_bootstraps_with_an_invalid_address_of_its_own(count, caplog):
     """It calls the others, and they may accept an address that its own settings refuse."""
     members = dict(list(RIGHT.items())[:count]) | {"n1": Node("wire://n1")}
@@ -67,6 +70,7 @@ async def test_the_first_node_bootstraps_with_an_invalid_address_of_its_own(coun
         assert "[bootstrap] initial_cluster.n1: " in caplog.text
 
 
+@pytest.mark.slow
 async def test_an_emptied_node_rejoins_with_an_invalid_list(caplog):
     async with node("n1", RIGHT) as first, node("n2", RIGHT):
         async with node("n3", RIGHT):
@@ -84,6 +88,7 @@ async def test_an_emptied_node_rejoins_with_an_invalid_list(caplog):
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("late", ["ant", "wasp"])
+@pytest.mark.slow
 async def test_a_first_start_names_the_node_that_it_waits_for(late, caplog):
     members = {name: Node(f"memory:first/{name}") for name in ("ant", "bee", "wasp")}
 

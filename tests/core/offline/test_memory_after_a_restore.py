@@ -37,7 +37,7 @@ async def save_backup(machine, path):
 
 
 @pytest.mark.parametrize("machine", ["kv", Blog])
-@pytest.mark.thorough(only="Blog")
+@pytest.mark.thorough(unless="^kv$")
 async def test_the_first_start_needs_no_more_memory_than_the_next(stores, tmp_path, machine):
     path = tmp_path / "backup"
     await save_backup(machine, path)

@@ -232,6 +232,7 @@ class Tally(Replicated, name="tally/1", run_on="leader"):
 
 
 @pytest.mark.parametrize("factory", [Tally, lambda url, context: Tally, lambda context: Tally])
+@pytest.mark.slow
 async def test_a_plugin_registers_a_class(factory):
     class Plugin:
         @hookimpl

@@ -31,6 +31,7 @@ class Served(App, run_on="leader"):
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough(keep_one_in=2)
 async def test_random_operations_agree_with_a_model(seed):
     random, driven = Random(seed), Driven(App)
     cache, now_ms, model = App(driven).cache, 0, {}
@@ -65,6 +66,7 @@ async def test_random_operations_agree_with_a_model(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough(keep_one_in=4)
 def test_permanent_keys_pages_and_clear_agree_with_a_model(seed):
     random, app = Random(seed), rehearse(WithCounters, step_ms=0)
     hits, now, model = app.hits, 0, {}

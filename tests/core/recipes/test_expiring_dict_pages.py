@@ -55,6 +55,7 @@ def pages_of(cache, limit, **options):
         (float, [2.5, 10.0, -1.0]),
     ],
 )
+@pytest.mark.slow
 def test_pages_are_sorted_from_the_first_one_and_other_lists_keep_their_order(run_on, kind, keys):
     class Held(Replicated, run_on=run_on):
         cache: ExpiringDict[kind, int]
@@ -73,6 +74,7 @@ def test_pages_are_sorted_from_the_first_one_and_other_lists_keep_their_order(ru
         assert cache.clear().result() == len(keys)
 
 
+@pytest.mark.slow
 def test_a_page_looks_only_at_its_own_keys(monkeypatch):
     class Filled(App):
         @command
@@ -158,6 +160,7 @@ def test_a_subclass_keeps_its_own_clear(run_on):
     assert rehearse(Own).clear().result() == "mine"
 
 
+@pytest.mark.slow
 def test_clear_removes_everything_or_names_the_limit(monkeypatch):
     monkeypatch.setattr(listing, "MAX_CLEARED", 3)
 

@@ -35,6 +35,7 @@ class Everywhere(App, run_on="all"):
 
 
 @pytest.mark.parametrize(("kind", "in_a_command"), [(App, (1100, 110)), (Everywhere, (1000, 100))])
+@pytest.mark.thorough(unless="App-in_a_command0")
 async def test_only_a_command_that_every_node_runs_keeps_the_cut(kind, in_a_command, monkeypatch):
     async with memory_cluster(1, machine=kind) as cluster:
         app = kind(await cluster.leader(), timeout=60)

@@ -18,6 +18,7 @@ class Full(ExpiringDict[int, int]):
 
 @pytest.mark.parametrize("run_on", ["leader", "all"])
 @pytest.mark.parametrize("kind", [ExpiringDict[int, int], Full], ids=["roomy", "full"])
+@pytest.mark.thorough(unless="full-all")
 async def test_timers_pass_in_their_order(run_on, kind):
     class Site(Replicated, name="site/1", run_on=run_on):
         pages: kind

@@ -85,6 +85,7 @@ class Model:
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough(keep_one_in=4)
 async def test_random_operations_agree_with_a_model(seed):
     random, driven, model, receipts = Random(seed), Driven(App), Model(), ["", "1-x"]
     jobs = App(driven).jobs
@@ -214,6 +215,7 @@ class Cancelling(App):
     ("name", "error"),
     [("jobs.cancel", LevelTooLow), ("cancel_now", CommandRejected), ("cancel_later", CommandRejected)],
 )
+@pytest.mark.thorough(unless="cancel_later-CommandRejected")
 async def test_cancel_is_refused_at_the_level_of_0_1_14_and_lets_the_next_one_begin(name, error, monkeypatch):
     monkeypatch.setattr(ClusterLevels, "to_begin_at", lambda self, founders: {"system/1": 4})
     async with memory_cluster(3, machine=Cancelling) as cluster:

@@ -297,6 +297,7 @@ def test_a_model_with_a_field_that_cannot_be_stored_is_refused():
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_raftkit_does_not_import_pydantic():
     program = "import sys, raftkit_core.recipes; sys.exit('pydantic' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -121,7 +121,7 @@ async def check(seed, monkeypatch, has_added=False):
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("has_added", [False, True], ids=["types of msgspec", "added types"])
 @pytest.mark.parametrize("first", SEEDS[::30])
-@pytest.mark.thorough(only="^30-")
+@pytest.mark.thorough(unless="^0-types of msgspec$")
 async def test_random_programs_agree_with_plain_python(first, has_added, monkeypatch):
     for seed in range(first, min(first + 30, SEEDS.stop)):
         await check(seed, monkeypatch, has_added)
@@ -129,15 +129,18 @@ async def test_random_programs_agree_with_plain_python(first, has_added, monkeyp
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", [7000666, 7000941, 7000992])
+@pytest.mark.thorough(unless="7000992")
 async def test_programs_of_regression_seeds_agree_with_plain_python(seed, monkeypatch):
     await check(seed, monkeypatch)
 
 
 @pytest.mark.virtual_time
+@pytest.mark.thorough
 async def test_a_default_of_a_model_that_is_changed_in_place_stays_unset(monkeypatch):
     await check(45000273, monkeypatch, has_added=True)
 
 
+@pytest.mark.thorough
 def test_every_random_class_can_be_initialized_under_the_rules_of_0_1_13():
     """A node uses the rules of 0.1.13 until the first log entries have raised the feature level."""
     for seed in SEEDS:
@@ -166,7 +169,7 @@ BUGS_IN_ADDED_TYPES = {
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("bug", BUGS | BUGS_IN_ADDED_TYPES)
-@pytest.mark.thorough(only="ordered dicts")
+@pytest.mark.thorough(unless="^methods get committed items$")
 async def test_the_programs_find_a_planted_bug(bug, monkeypatch):
     monkeypatch.setattr(*(BUGS | BUGS_IN_ADDED_TYPES)[bug])
     with pytest.raises(AssertionError, match="seed"):  # noqa: PT012 - some seed finds it

@@ -43,6 +43,7 @@ def diary():
         yield Diary(raft, timeout=60)
 
 
+@pytest.mark.slow
 def test_without_a_loop_the_call_waits_and_raises(diary):
     done = diary.write([1])
     assert done == 1
@@ -56,6 +57,7 @@ def test_without_a_loop_the_call_waits_and_raises(diary):
 
 
 @pytest.mark.parametrize("bound", [3, loop_thread.MAX_SENT_COMMANDS])
+@pytest.mark.slow
 def test_under_a_loop_later_calls_follow_the_unawaited_ones(diary, monkeypatch, bound):
     monkeypatch.setattr(loop_thread, "MAX_SENT_COMMANDS", bound)
 

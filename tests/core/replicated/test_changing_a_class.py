@@ -44,6 +44,7 @@ async def test_an_edit_that_would_leave_unreadable_records_is_refused(old, new, 
 
 
 @pytest.mark.parametrize("kind", ["dataclass", "array struct", "model"])
+@pytest.mark.thorough(unless="dataclass")
 async def test_an_abandoned_addition_can_be_corrected(kind):
     old = release(kind)
     tried = replace(release(kind, b=(int, 0)), attributes={"tags": (list[int], [1])})
@@ -66,6 +67,7 @@ async def test_a_field_that_was_left_out_keeps_the_default_of_its_time(kind):
         assert await changed.app(cluster.raft("n1")).read() == ([{"a": 7, "b": 1}], {})
 
 
+@pytest.mark.thorough
 async def test_a_removed_field_does_not_return_with_its_name():
     old, without, again = release("struct", b=(int, 1)), release("struct"), release("struct", b=(int, 2))
     async with memory_cluster(3, machine=old.app) as cluster:
@@ -182,6 +184,7 @@ async def found(cluster, make):
     ],
     ids=str,
 )
+@pytest.mark.thorough(unless=r"\{'attribute': 'salt: UUID = uuid4\(\)'\}")
 async def test_the_same_source_starts_on_its_own_data(imported, lines, caplog):
     async with memory_cluster(1, machine=(app := imported(**lines))) as cluster:
         for way in ("crash", "crash", "snapshot", "stop", "crash", "stop"):
@@ -281,6 +284,7 @@ class Tally(Replicated, run_on="all"):
     ],
     ids=str,
 )
+@pytest.mark.thorough(keep_one_in=3)
 async def test_the_verdict_holds_if_every_node_runs_the_commands(added, options, expected, tmp_path):
     new = type("Tally", (Tally,), {"__annotations__": added}, **options)
     async with memory_cluster(3, machine=Tally) as cluster:

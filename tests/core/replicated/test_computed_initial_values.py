@@ -65,6 +65,7 @@ async def roll(cluster, machine):
 @pytest.mark.virtual_time
 @pytest.mark.slow
 @pytest.mark.parametrize("is_written_at_once", [False, True])
+@pytest.mark.thorough(unless="False")
 async def test_founders_that_compute_different_values_get_the_leaders(is_written_at_once, logins):
     async with memory_cluster(3, machine=logins()) as cluster:
         if is_written_at_once:

@@ -57,6 +57,7 @@ WAYS = {
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.slow
 async def test_a_change_of_a_converted_record_reaches_every_node_and_a_query_changes_none(way):
     converted = WAYS[way]
 
@@ -122,6 +123,7 @@ TABLES = {
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("first", [{}, {"none": lambda lines: {}}, {"lines": lambda lines: {}}], ids=",".join)
 @pytest.mark.parametrize("kind", TABLES)
+@pytest.mark.slow
 async def test_a_helper_that_joins_a_table_later_loses_no_write(kind, first):
     table, find = TABLES[kind]()
     table.update(first)

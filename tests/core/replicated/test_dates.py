@@ -48,6 +48,7 @@ def test_dates_need_commands_that_run_on_the_leader():
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_the_time_of_an_outage_counts():
     async with Simulation(0, 3, machine=Alarm) as cluster:
         for seconds in 50, 130:

@@ -72,6 +72,7 @@ async def check(module):
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # pydantic's, about ReadOnly
 @pytest.mark.parametrize("seed", seeds(8))
+@pytest.mark.thorough(keep_one_in=3)
 async def test_a_value_passes_a_command_a_restart_and_a_query_or_its_class_is_refused(seed, tmp_path, monkeypatch):
     accepted = 0
     for number in range(PROGRAMS_OF_A_SEED):

@@ -69,6 +69,7 @@ def test_the_leader_refreshes_the_field(way):
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.slow
 def test_every_node_refuses_the_command_as_earlier_releases_do(way):
     shop = shop_with(WAYS[way], "all")
     with pytest.raises(TypeError, match=r"Order\.total: . would be restored as 6"):

@@ -187,6 +187,7 @@ BUGS = {
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.thorough(keep_one_in=2)
 async def test_the_edited_programs_find_a_planted_bug(bug, monkeypatch):
     monkeypatch.setattr(*BUGS[bug][1:])
     with pytest.raises(AssertionError, match="seed"):

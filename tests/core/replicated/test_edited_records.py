@@ -46,6 +46,7 @@ def accounts(*, ignores_case=False, has_new_command=False):
 
 @pytest.mark.parametrize("has_new_command", [False, True])
 @pytest.mark.parametrize("attribute", ["credit", "blocked"])
+@pytest.mark.thorough(unless="blocked-True")
 async def test_a_release_is_refused_if_two_stored_keys_become_equal(tmp_path, attribute, has_new_command):
     old = accounts()
     new = accounts(ignores_case=True, has_new_command=has_new_command)
@@ -94,6 +95,7 @@ def shop(library, free_from):
 
 
 @pytest.mark.parametrize("library", ["dataclass", "attrs", "struct", "model"])
+@pytest.mark.thorough(unless="attrs")
 async def test_stale_derived_fields_are_counted_until_their_records_are_stored_anew(tmp_path, library):
     old = shop(library, 50)
     new = shop(library, 100)

@@ -140,6 +140,7 @@ async def test_an_edit_that_the_data_fits_keeps_values_and_timers(old, value, ne
         (LEFT | RIGHT, RIGHT(), LEFT, "`class Right`;"),
     ],
 )
+@pytest.mark.thorough(keep_one_in=4)
 async def test_an_edit_that_the_data_contradicts_is_refused_with_the_line_that_mends_it(method, old, value, new, line):
     machine = machine_type(holding(old))()
     await restored(machine, holding(new))
@@ -242,6 +243,7 @@ class Noting(Adding):
         (holding(float), lambda box: box.add(1.0), "value: float"),
     ],
 )
+@pytest.mark.thorough(keep_one_in=2)
 async def test_the_commands_that_a_start_would_replay_must_fit(old, use, line):
     async with memory_cluster(2, machine=old) as cluster:  # with two members, a stop builds no snapshot
         await use(old(await cluster.leader()))
@@ -298,6 +300,7 @@ ONE, TWO, OPTIONAL = model(of=(A | B, ...)), model(of=(C | A | B, ...)), record(
     ],
 )
 @pytest.mark.virtual_time
+@pytest.mark.thorough(keep_one_in=5)
 async def test_a_wider_type_is_declared_by_the_line_in_the_refusal_and_used_once_all_nodes_have_it(
     old, new, declared, line, value
 ):

@@ -117,6 +117,7 @@ async def test_a_refusal_reaches_every_node_with_its_attributes_and_changes_noth
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_large_effect_is_prepared_in_steps_and_becomes_visible_at_once(monkeypatch):
     leader = Leader(Shop, followers=[follower := machine_of(Shop)])
     leader.app.fill(100_000).result()
@@ -516,6 +517,7 @@ class Alarms(Replicated, run_on="all"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.thorough(keep_one_in=3)
 async def test_timers_on_a_working_copy_do_what_they_do_on_every_node(seed):
     random, kind, plain = Random(seed), on_leader(Alarms), machine_type(Alarms)()
     leader, expected, results = Leader(kind, followers=[follower := machine_of(kind)]), [], []

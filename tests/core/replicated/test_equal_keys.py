@@ -72,6 +72,7 @@ def bank(compared, library="dataclass", run_on="leader"):
 @pytest.mark.parametrize(
     ("attribute", "between"), [("accounts", 0), ("accounts", 100), ("histories", 0), ("histories", 100), ("clubs", 0)]
 )
+@pytest.mark.thorough(keep_one_in=5)
 async def test_a_node_does_not_start_if_stored_keys_become_equal(attribute, between, library, run_on):
     old, new = bank(str, library, run_on), bank(str.casefold, library, run_on)
     others = [f"{number:01000}" for number in range(between)]  # so that the two keys are in different frames
@@ -94,6 +95,7 @@ async def test_a_node_does_not_start_if_stored_keys_become_equal(attribute, betw
 
 @pytest.mark.virtual_time
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_the_hint_leads_to_the_new_release():
     old, new = bank(str), bank(str.casefold)
     async with memory_cluster(3, machine=old) as cluster:
@@ -115,6 +117,7 @@ async def test_the_hint_leads_to_the_new_release():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("run_on", ["leader", "all"])
+@pytest.mark.thorough(unless="leader")
 async def test_keys_that_are_only_in_the_log_are_not_merged_either(run_on, tmp_path):
     def opened(folder, kind):
         return open_raft("n1", network="memory:keys", data_dir=tmp_path / folder, state_machine=kind)

@@ -138,6 +138,7 @@ def test_those_lambdas_use_all_that_the_reference_allows():
         closing_over(7),
     ],
 )
+@pytest.mark.thorough(keep_one_in=3)
 def test_a_formula_is_accepted_and_finds_its_record(by):
     assert rehearse(declare(by)).count().result() == 1
 

@@ -201,6 +201,7 @@ def prepared_dice(seed, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.thorough
 async def test_indexes_equal_a_scan(seed, monkeypatch, tmp_path):
     dice = prepared_dice(seed, monkeypatch)
     on_machines(dice, monkeypatch)
@@ -244,7 +245,7 @@ def plant(function, right, wrong, monkeypatch):
 
 
 @pytest.mark.parametrize("bug", PLANTED)
-@pytest.mark.thorough(only="old duplicates|an assigned dict")
+@pytest.mark.thorough(unless="^a fork changes shared lists$")
 async def test_a_planted_bug_is_found(bug, monkeypatch):
     plant(*PLANTED[bug], monkeypatch)
     for seed in range(40):

@@ -45,6 +45,7 @@ def entries_of(machine):
 
 
 @pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.slow
 async def test_an_index_equals_a_rebuilt_one_after_every_batch(seed, monkeypatch):
     no_checkpoints(monkeypatch)
     dice = Random(seed)

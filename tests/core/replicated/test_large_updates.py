@@ -52,6 +52,7 @@ class Table(Replicated, run_on="all"):
 @pytest.mark.slow
 @sizes
 @both_forms(Table)
+@pytest.mark.thorough(keep_one_in=2)
 def test_values_and_order_are_those_of_a_plain_dict(kind, count):
     plain = {}
     table = rehearse(kind)
@@ -90,6 +91,7 @@ class Hall(Replicated, run_on="leader"):
 
 @pytest.mark.slow
 @sizes
+@pytest.mark.thorough
 async def test_an_index_follows_each_update(count, monkeypatch):
     no_checkpoints(monkeypatch)
     leader = Leader(Hall, followers=[machine_of(Hall)])

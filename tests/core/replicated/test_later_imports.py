@@ -157,7 +157,7 @@ async def snapshots(cluster):
 
 
 @pytest.mark.parametrize(("kind", "value", "history", "size"), CASES)
-@pytest.mark.thorough(unless="dataclass with code")
+@pytest.mark.thorough(unless="^dataclass with code-str-from the start-1$")
 async def test_stored_values_outlast_the_starts_of_later_days(imported, kind, value, history, size):
     app = imported(1, kind, value if history == "from the start" else None)
     async with memory_cluster(size, machine=app) as cluster:
@@ -200,6 +200,7 @@ async def test_a_replay_on_every_node_names_the_values_that_have_changed(importe
 
 
 @pytest.mark.parametrize("kind", ["model", "dataclass", "short struct"])
+@pytest.mark.thorough
 async def test_a_constant_can_replace_the_computed_default(imported, kind):
     async with memory_cluster(3, machine=(app := imported(1, kind))) as cluster:
         await app(cluster.raft("n1")).add()

@@ -49,6 +49,7 @@ def post_office(has_note):
     return Office
 
 
+@pytest.mark.thorough
 async def test_jobs_and_expiries_outlast_a_deploy_that_adds_a_field_to_them():
     old, new = post_office(False), post_office(True)
     async with memory_cluster(3, machine=old) as cluster:

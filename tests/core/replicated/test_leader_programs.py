@@ -209,6 +209,7 @@ def surroundings(tmp_path, monkeypatch):
     "check", [check_containers, check_records, check_ledgers], ids=["containers", "records", "ledgers"]
 )
 @pytest.mark.parametrize("first", SEEDS[::50])
+@pytest.mark.thorough(unless="^0-containers$")
 async def test_programs_on_the_leader_agree_with_plain_python(first, check, monkeypatch):
     check_seeds(check, range(first, min(first + 50, SEEDS.stop)), monkeypatch)
 
@@ -240,6 +241,7 @@ BUGS = {
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.thorough(keep_one_in=4)
 async def test_the_programs_on_the_leader_find_a_planted_bug(bug, monkeypatch):
     check, seed, *planted = BUGS[bug]
     monkeypatch.setattr(*planted)

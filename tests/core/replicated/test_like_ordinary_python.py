@@ -253,6 +253,7 @@ async def test(raftkit_cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", FAILING_TESTS)
+@pytest.mark.thorough
 def test_pytest_shows_a_bug_in_at_most_60_lines(pytester, way):
     pytester.makepyfile(f"""
 import pytest
@@ -282,6 +283,7 @@ def files_of(error):
 @pytest.mark.parametrize(("bug", "kind"), [("key", KeyError), ("library", errors.CommandRejected)])
 @pytest.mark.parametrize("method", ["write", "read"])
 @pytest.mark.raftkit_node(machine=Buggy)
+@pytest.mark.slow
 def test_the_traceback_shows_a_command_or_query_that_has_run_in_this_process(raftkit_node, method, bug, kind):
     for buggy in rehearse(Buggy), Buggy(raftkit_node):
         with pytest.raises(kind) as raised:

@@ -142,6 +142,7 @@ async def test_a_long_query_sees_one_state_while_writes_go_on(kind, caplog):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_long_query_outlasts_the_installation_of_a_snapshot():
     async with books(voters=3, config=Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1)) as (app, leader):
         other = followers(World.cluster, leader)[0]
@@ -230,6 +231,7 @@ async def test_first_calls_that_come_together_all_stay_out_of_the_loop():
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_one_token_leaves_room_for_others_and_each_method_can_have_a_thread():
     async with books() as (app, _):
         calls = []

@@ -137,6 +137,7 @@ def test_a_wrong_declaration_is_refused(number, each, options, error):
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_after_a_failed_trial_the_earlier_release_starts_again(caplog):
     async with Simulation(0, 3, machine=Euros) as cluster:
         await Euros(cluster).put(5, -1)
@@ -155,6 +156,7 @@ async def test_after_a_failed_trial_the_earlier_release_starts_again(caplog):
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("call", [lambda shop: shop.total(), lambda shop: shop.put(0)], ids=["query", "command"])
+@pytest.mark.thorough(unless="query")
 async def test_a_call_waits_for_a_long_migration_until_its_own_timeout(monkeypatch, call):
     monkeypatch.setattr(migrations, "PAGE_KEYS", 1)
     monkeypatch.setattr(migrations, "checkpoint", lambda: asyncio.sleep(0.5))
@@ -169,6 +171,7 @@ async def test_a_call_waits_for_a_long_migration_until_its_own_timeout(monkeypat
         assert await Cents(raft).total() == 2000
 
 
+@pytest.mark.slow
 async def test_backups_and_the_change_feed_never_show_an_earlier_form(tmp_path, caplog):
     caplog.set_level(logging.INFO, "raftkit")
     async with InFolders(tmp_path, 1, settings=FAST, state_machine=Euros) as cluster:
@@ -198,6 +201,7 @@ async def test_backups_and_the_change_feed_never_show_an_earlier_form(tmp_path, 
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_rewind_to_any_moment_of_a_migration_ends_in_the_same_state(tmp_path, monkeypatch):
     async def raftkit(*words):
         words = "--yes", *map(str, words), "--state-machine", f"import:{__name__}:Cents"
@@ -227,6 +231,7 @@ async def test_a_rewind_to_any_moment_of_a_migration_ends_in_the_same_state(tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_lone_node_names_its_crash_as_the_cause_of_a_refused_edit(tmp_path):
     class Dropped(Replicated, name="shop/1"):
         @command
@@ -247,6 +252,7 @@ async def test_a_lone_node_names_its_crash_as_the_cause_of_a_refused_edit(tmp_pa
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("removed", [0, 1, 3])
+@pytest.mark.slow
 async def test_each_key_is_migrated_once_across_fetches_and_undone_pages(monkeypatch, removed):
     class Sparse(Euros):
         seen: list[int]

@@ -88,6 +88,7 @@ class Deploys:
 
 
 @pytest.mark.parametrize("seed", seeds(4))
+@pytest.mark.thorough(unless="^2$")
 async def test_each_migration_takes_effect_once_and_in_order(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(migrations, "PAGE_KEYS", 2)
     async with Simulation(seed, 3, machine=One, config=CONFIG) as cluster:

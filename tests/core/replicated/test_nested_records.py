@@ -60,6 +60,7 @@ def history(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough(keep_one_in=5)
 async def test_arguments_and_lists_are_stored_and_hashed_as_in_the_general_way(seed, monkeypatch):
     quick = history(seed)
     monkeypatch.setattr(Shape, "read_new", lambda *_: None)
@@ -87,6 +88,7 @@ def shuffle(keys, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 async def test_the_first_key_is_that_of_an_ordinary_dict(seed, monkeypatch):
     class App(Replicated, run_on="leader"):
         keys: OrderedDict[int, int]
@@ -143,6 +145,7 @@ async def test_a_query_gets_one_copy_of_each_record_from_an_index():
     assert app.spoil().result() == app.spoil().result() == [2] * 31 + [4] * 29
 
 
+@pytest.mark.slow
 async def test_one_command_removes_the_keys_that_have_expired_and_no_others():
     class App(Replicated, run_on="leader"):
         cache: ExpiringDict[int, int]

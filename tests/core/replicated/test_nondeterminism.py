@@ -37,6 +37,7 @@ def test_a_rehearsal_names_run_on():
         rehearse(Everywhere).add().result()
 
 
+@pytest.mark.slow
 async def test_a_replay_that_differs_names_run_on(tmp_path, caplog):
     async with opened(tmp_path / "n1", state_machine=Everywhere) as raft:
         await raft.initialize(["n1"])
@@ -49,6 +50,7 @@ async def test_a_replay_that_differs_names_run_on(tmp_path, caplog):
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_nodes_that_differ_name_run_on(caplog):
     members = {name: Node(f"memory:differ/{name}") for name in ("n1", "n2", "n3")}
     options = {"storage": "memory:", "network": "memory:differ", "initial_cluster": members}

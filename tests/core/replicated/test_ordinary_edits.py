@@ -175,7 +175,7 @@ def folder(first_run, tmp_path):
 
 
 @pytest.mark.parametrize("name", EDITS)
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough(unless="^text of a mail$")
 async def test_an_edit_starts_keeps_the_past_and_can_be_taken_back(folder, name):
     async with running(folder, EDITS[name]) as (ledger, module):
         assert await ledger.report() == (BOOKED, 990, 2)
@@ -186,6 +186,7 @@ async def test_an_edit_starts_keeps_the_past_and_can_be_taken_back(folder, name)
 
 
 @pytest.mark.parametrize("name", RENAMINGS)
+@pytest.mark.thorough(unless="added name")
 async def test_another_name_is_refused_with_the_line_that_keeps_the_old_one(folder, name):
     with pytest.raises(IdentityError) as refused:
         async with running(folder, RENAMINGS[name]):
@@ -196,6 +197,7 @@ async def test_another_name_is_refused_with_the_line_that_keeps_the_old_one(fold
 
 
 @pytest.mark.parametrize("name", CONTRADICTIONS)
+@pytest.mark.thorough(unless="stored text to int")
 async def test_an_edit_that_stored_data_contradicts_is_refused_and_loses_nothing(folder, name):
     with pytest.raises(LevelMismatch):
         async with running(folder, CONTRADICTIONS[name]):

@@ -102,6 +102,7 @@ class Unprintable(Exception):
         (lambda app: delattr(app, "counts"), "Counts.counts cannot be deleted"),
     ],
 )
+@pytest.mark.thorough(keep_one_in=3)
 def test_any_exception_fails_only_its_command(fail, message, caplog):
     caplog.set_level(logging.DEBUG, "raftkit")
     replica = Replica(Counts)

@@ -266,6 +266,7 @@ def compare(seed, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8))
+@pytest.mark.thorough(keep_one_in=2)
 def test_a_query_reads_the_state_of_its_first_moment(seed, monkeypatch):
     for found, expected in compare(seed, monkeypatch):
         assert found == expected
@@ -366,6 +367,7 @@ BUGS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.thorough(keep_one_in=5)
 def test_a_planted_bug_is_found(bug, monkeypatch):
     monkeypatch.setattr(*BUGS[bug])
     answers = (pair for seed in range(300) for pair in compare(seed, monkeypatch))

@@ -90,7 +90,7 @@ class History:
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", seeds(10))
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough(unless="^7$")
 async def test_the_verdict_is_what_happens(seed, tmp_path):
     random, kind = Random(seed), list(KINDS)[seed % len(KINDS)]
     release = Release(kind, random.choice(HOLDERS), {"a": random_field(random, True), "b": random_field(random)})

@@ -67,6 +67,7 @@ def test_what_a_debugger_does_is_not_blamed_on_the_command(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_the_checks_run_with_python_o():
     program = f"from {Path(__file__).stem} import *; rehearse(Paused).add(reads_clock=True).result()"
     cwd = Path(__file__).parent

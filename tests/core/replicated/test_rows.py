@@ -129,7 +129,7 @@ def outcome(operation, value):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(6))
-@pytest.mark.thorough(unless="^[01]$")
+@pytest.mark.thorough(unless="^0$")
 async def test_rows_and_their_keys_act_as_lists_or_raise(seed):
     def compare(app):
         for _ in range(12):

@@ -78,6 +78,7 @@ async def counts(raft):
 @pytest.mark.slow
 @both_forms(Office)
 @pytest.mark.parametrize("name", ["change", "look"])
+@pytest.mark.thorough(unless="look-leader")
 async def test_each_place_of_a_bug_has_one_traceback_a_minute(kind, name, caplog):
     async with running(1, kind) as (_, raft):
         method = getattr(kind(raft), name)
@@ -138,6 +139,7 @@ async def test_the_statistics_say_where_a_method_runs(kind):
 
 
 @both_forms(Office)
+@pytest.mark.slow
 async def test_a_command_sees_the_settings_of_decimal_but_no_variable_of_its_caller(kind):
     with decimal.localcontext(prec=3):
         async with running(1, kind) as (_, raft):

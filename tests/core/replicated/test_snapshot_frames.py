@@ -57,6 +57,7 @@ SHAPES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("attribute", SHAPES)
+@pytest.mark.thorough(keep_one_in=8)
 async def test_twenty_megabytes_need_small_frames_and_little_memory(monkeypatch, attribute, order):
     no_checkpoints(monkeypatch)
     machine = machine_of(Archive)

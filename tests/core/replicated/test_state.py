@@ -114,6 +114,7 @@ def apply(machine: Any, index: int, *arguments: Any) -> Any:
 @pytest.mark.slow
 @settings(max_examples=50)
 @given(st.lists(steps, max_size=4), steps)
+@pytest.mark.thorough
 def test_a_failed_command_changes_nothing(before: list[Any], failing: Any) -> None:
     machine = machine_type(Room)()
     for index, each in enumerate(before, 1):
@@ -129,6 +130,7 @@ def test_a_failed_command_changes_nothing(before: list[Any], failing: Any) -> No
 @pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(steps, max_size=4), st.lists(steps, max_size=4))
+@pytest.mark.thorough
 def test_a_restored_machine_applies_later_commands_like_the_original(before: list[Any], after: list[Any]) -> None:
     async def run() -> None:
         machine, other = machine_type(Room)(), machine_type(Room)()

@@ -41,6 +41,7 @@ async def storage(folder, *arguments):
     await raftkit("storage", *arguments, "--id", "n1", "--data-dir", folder)
 
 
+@pytest.mark.thorough
 async def test_a_restored_cluster_has_the_timers_of_the_backup_and_gives_no_id_again(tmp_path):
     async with running(tmp_path / "old") as app:
         due_ms = await app.remind("later", 3_600_000)

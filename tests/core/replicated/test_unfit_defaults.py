@@ -33,6 +33,7 @@ async def test_an_edit_cannot_make_a_stored_default_unfit():
 
 @pytest.mark.parametrize("holder", ["deque", "dict"])
 @pytest.mark.parametrize("kind", ["dataclass", "short struct", "model", "frozen model"])
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_field_that_holds_none_cannot_stop_being_optional(kind, holder):
     old, new = (replace(release(kind, b=field), holder=holder).app for field in ((str | None, None), (str, "")))
     async with memory_cluster(1, machine=old) as cluster:
@@ -60,6 +61,7 @@ async def test_a_model_whose_none_an_earlier_release_let_through_still_opens(mon
 
 @pytest.mark.parametrize("holder", ["deque", "dict"])
 @pytest.mark.parametrize("kind", ["dataclass", "dataclass with code", "struct", "named tuple", "model"])
+@pytest.mark.thorough(keep_one_in=4)
 async def test_a_new_member_that_adds_it_can_read_its_own_snapshot(kind, holder):
     steps = release(kind), release(kind, b=(str, None)), release(kind, b=(str | None, None))
     old, new, mended = (replace(each, holder=holder).app for each in steps)

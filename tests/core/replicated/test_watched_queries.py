@@ -223,6 +223,7 @@ class OnLeader(OnAll, name="mixed/2", run_on="leader"):
 @pytest.mark.usefixtures("no_slow_round")
 @pytest.mark.parametrize("kind", [OnLeader, OnAll])
 @pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.thorough
 async def test_every_watch_has_the_result_of_a_new_run(kind, seed, tmp_path):
     """Each kind of write occurs, some fail, and a backup is restored, which the follower gets as a snapshot."""
     dice = Random(seed)

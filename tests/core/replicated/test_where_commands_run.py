@@ -46,6 +46,7 @@ class Switched(Everywhere, run_on="leader", since=2):
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_a_command_that_draws_an_id_gives_one_state(caplog):
     async with memory_cluster(3, machine=Shop) as cluster:
         made = await Shop(await cluster.leader()).order()

@@ -153,6 +153,7 @@ async def test_a_failed_transfer_does_not_hold_up_keep_alives_until_the_backlog_
         assert core.engine.state.committed > request.last_log_id
 
 
+@pytest.mark.slow
 async def test_nothing_passes_entries_that_are_not_committed():
     async with with_session() as (cluster, leader, _, session):
         cluster.hub.isolate(leader.id)

@@ -88,6 +88,7 @@ async def test_after_a_failed_capture_the_node_applies_and_tries_again():
         await raft.wait(5).metrics(lambda now: now.snapshot is not None)
 
 
+@pytest.mark.slow
 async def test_a_capture_that_never_returns_is_reported_and_cancelled(caplog):
     async with memory_cluster(1, machine=Gated) as cluster:
         raft = await cluster.leader()

@@ -306,6 +306,7 @@ async def test_instruments_are_told_why_the_node_stopped() -> None:
         (StallDetector, "loop_was_late"),
     ],
 )
+@pytest.mark.slow
 async def test_an_error_in_a_callback_of_the_runtime_stops_the_node(monkeypatch, part, method):
     original, errors = getattr(part, method), []
 

@@ -55,6 +55,7 @@ async def test_an_idle_cluster_writes_nothing_to_disk() -> None:
         assert writes, "the storage counts"
 
 
+@pytest.mark.slow
 async def test_with_slow_heartbeats_an_idle_cluster_checks_its_members_as_much_less_often(monkeypatch) -> None:
     asked: list[str] = []
     ask = Forwarder.ask
@@ -96,6 +97,7 @@ async def test_with_slow_heartbeats_no_task_of_an_idle_node_wakes_up_often(monke
 
 
 @pytest.mark.parametrize("phase", [0.0, 0.7, 1.4])
+@pytest.mark.slow
 async def test_with_slow_heartbeats_a_key_still_expires_on_time(phase) -> None:
     async with memory_cluster(3, config=SLOW) as cluster:
         leader = await cluster.leader(timeout=100)

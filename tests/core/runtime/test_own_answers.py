@@ -97,6 +97,7 @@ async def _part(together: asyncio.Future[list[Any]], place: int) -> Any:
 @pytest.mark.slow
 @settings(max_examples=25)
 @given(st.integers(0, 2**32))
+@pytest.mark.thorough
 async def test_every_writer_gets_the_result_of_its_own_entry(seed: int) -> None:
     random = Random(seed)
     voters = random.choice([1, 3])

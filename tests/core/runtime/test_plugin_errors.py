@@ -42,6 +42,7 @@ async def work(cluster):
         (MemorySnapshotStorage, "free_bytes", False),
     ],
 )
+@pytest.mark.slow
 async def test_a_failing_method_is_logged_once_and_shown_while_it_fails(owner, method, is_polled, monkeypatch, caplog):
     async with memory_cluster(2, machine=Counter, config=Config(max_state_bytes=1 << 20)) as cluster:
         with monkeypatch.context() as patch:

@@ -153,7 +153,7 @@ async def test_keys_move_to_another_python(tmp_path, use_python):
 
 @pytest.mark.parametrize("kind", [OnEveryNode, OnLeader, Switched])
 @pytest.mark.parametrize("has_receipts", [True, False])
-@pytest.mark.thorough(keep_one_in=2)
+@pytest.mark.thorough(unless="^True-OnEveryNode$")
 async def test_a_class_is_refused_only_if_nothing_else_checks_its_commands(kind, has_receipts, tmp_path, use_python):
     async def write(leader):
         await eventually(lambda: kind is OnEveryNode or leader.machine.runs_on_leader)

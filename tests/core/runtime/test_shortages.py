@@ -62,6 +62,7 @@ class Tally(Replicated, name="tally/1", run_on="all"):
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("app", [Ratings, Tally])
 @pytest.mark.parametrize("error", SHORTAGES, ids=repr)
+@pytest.mark.slow
 async def test_a_follower_stops_instead_of_going_on_without_a_write(app, error):
     async with memory_cluster(3, machine=machine_type(app)) as cluster:
         await app(await cluster.leader()).rate(3)

@@ -319,6 +319,7 @@ async def test_an_installing_node_answers_heartbeats_and_reports_busy_to_appends
         assert leader.metrics().value.current_term == term, "it did not campaign meanwhile"
 
 
+@pytest.mark.slow
 async def test_heartbeats_continue_during_a_transfer() -> None:
     """The peer's lease must not end during a large transfer."""
     async with memory_cluster(3, config=EAGER) as cluster:

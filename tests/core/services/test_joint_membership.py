@@ -125,6 +125,7 @@ async def test_the_next_leader_leaves_the_joint_configuration_of_a_dead_one() ->
 
 @pytest.mark.claim("rule-leader-leaves-joint")
 @pytest.mark.parametrize("retain", [False, True])
+@pytest.mark.slow
 async def test_a_late_second_step_does_not_undo_a_later_change(retain: bool) -> None:
     """The leader has left the joint configuration, and somebody else has changed the voters since."""
     async with memory_cluster(3, names("45")) as cluster:

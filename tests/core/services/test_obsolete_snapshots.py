@@ -64,6 +64,7 @@ async def test_it_is_deleted_after_its_download(lone, tmp_path):
 
 
 @pytest.mark.parametrize("reason", ["the log reaches back to it", "the storage cannot delete it"])
+@pytest.mark.thorough(unless="the storage cannot delete it")
 async def test_it_stays(reason, lone, monkeypatch):
     monkeypatch.setattr(obsolete_snapshots, "UNFETCHED_SECONDS", 0)
     if "storage" in reason:
@@ -72,6 +73,7 @@ async def test_it_stays(reason, lone, monkeypatch):
         assert await keeps_snapshot(await with_snapshot(cluster, int("storage" in reason)))
 
 
+@pytest.mark.thorough
 async def test_the_disk_keeps_room_for_the_next_one_if_the_machine_does_not_know_its_size(lone, monkeypatch):
     monkeypatch.setattr(obsolete_snapshots, "UNFETCHED_SECONDS", 0)
     monkeypatch.setattr(SqliteKvStateMachine, "measure_state_bytes", lambda self: asyncio.sleep(0))
@@ -85,6 +87,7 @@ async def test_the_disk_keeps_room_for_the_next_one_if_the_machine_does_not_know
 
 
 @pytest.mark.parametrize("offset", [30, None], ids=["in the header", "in the data"])
+@pytest.mark.thorough(unless="in the header")
 async def test_a_start_does_not_mind_damage_in_it(offset, lone, tmp_path, monkeypatch):
     async with lone as cluster:
         await with_snapshot(cluster, 0)
@@ -96,6 +99,7 @@ async def test_a_start_does_not_mind_damage_in_it(offset, lone, tmp_path, monkey
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
+@pytest.mark.thorough(unless="True")
 async def test_an_empty_machine_still_needs_it(is_damaged, lone, tmp_path):
     async with lone as cluster:
         await with_snapshot(cluster, 0)

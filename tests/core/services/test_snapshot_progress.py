@@ -44,6 +44,7 @@ class SlowToWrite(MemorySnapshotStorage):
         return sink
 
 
+@pytest.mark.slow
 async def test_each_step_is_named_with_its_bytes():
     async with memory_cluster(1, machine=Slow, snapshots=SlowToWrite, config=Config()) as cluster:
         leader = await cluster.leader()

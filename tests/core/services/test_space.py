@@ -108,6 +108,7 @@ async def test_a_full_minority_refuses_nothing_until_it_is_needed_for_the_quorum
             await leader.write(Put("k", b"v"))
 
 
+@pytest.mark.slow
 async def test_a_new_leader_refuses_writes_at_once_if_the_disks_are_full(disks):
     async with memory_cluster(3, snapshots=disks.snapshots) as cluster:
         await disks.fill("n1", "n2", "n3")

@@ -96,6 +96,7 @@ async def test_a_retry_after_the_session_expired_has_an_unknown_outcome_and_no_s
 
 
 @pytest.mark.claim("rule-keep-alives-enter", "rule-new-leader-one")
+@pytest.mark.slow
 async def test_an_isolated_leader_answers_no_keep_alives_and_expires_no_sessions() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()

@@ -56,6 +56,7 @@ async def running(folder, machine=Desks, count=3):
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.slow
 async def test_concurrent_callers_get_their_own_results(tmp_path, role, is_remote):
     async def draw():
         if is_remote:

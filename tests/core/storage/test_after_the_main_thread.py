@@ -34,7 +34,7 @@ is_open.wait(40)
 
 
 @pytest.mark.parametrize("adapters", ["segments:log kv", "sqlite:raft.db sqlite-kv"])
-@pytest.mark.thorough(unless=r"sqlite:raft\.db sqlite-kv")
+@pytest.mark.thorough(unless=r"^sqlite:raft\.db sqlite-kv$")
 def test_a_node_in_the_event_loop_of_a_thread_writes_and_builds_a_snapshot(adapters, tmp_path):
     command = [sys.executable, "-c", PROGRAM, *adapters.split()]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=50, check=False)

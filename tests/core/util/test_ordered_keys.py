@@ -40,6 +40,7 @@ def test_random_changes_match_a_sorted_set(monkeypatch: pytest.MonkeyPatch, spli
 
 @pytest.mark.slow
 @given(st.sets(st.text()))
+@pytest.mark.thorough
 def test_the_order_is_that_of_utf8_bytes(texts: set[str]) -> None:
     keys = OrderedKeys()
     for text in texts:

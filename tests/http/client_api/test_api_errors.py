@@ -354,6 +354,7 @@ async def test_a_request_on_a_surplus_connection_is_refused_definitely_but_probe
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_reads_are_refused_while_too_many_large_answers_are_not_read(api_node: Any) -> None:
     size = 14 * 1024 * 1024
     async with api_node(

@@ -211,6 +211,7 @@ async def test_a_page_ends_at_the_byte_limit_but_has_at_least_one_item(
         (b"\xff", "value_b64"),
     ],
 )
+@pytest.mark.slow
 async def test_bytes_that_json_would_make_six_times_as_long_are_not_sent_as_text(
     value: bytes, field: str, api_node: Any
 ) -> None:

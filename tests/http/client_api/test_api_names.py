@@ -100,6 +100,7 @@ async def test_the_error_for_an_invalid_body_points_to_its_documentation(api_nod
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_write_routes_document_exactly_the_headers_that_they_read(api_node: Any) -> None:
     """To detect whether a route reads the session headers, send a session without a serial: such a route refuses it."""
     for route in routes():

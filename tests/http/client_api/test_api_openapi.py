@@ -153,12 +153,14 @@ def test_the_hint_for_frames_is_not_offered_to_other_clients() -> None:
     assert "fits_frame" not in str(DOCUMENT)
 
 
+@pytest.mark.slow
 def test_every_header_of_the_manual_is_declared() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/api.md").read_text()
     assert [name for name in re.findall(r"Raftkit-[\w-]+", page) if f"'{name}'" not in str(DOCUMENT)] == []
 
 
 @pytest.mark.parametrize("header", [{"If-Match": '"99"'}, {"If-None-Match": "*"}])
+@pytest.mark.slow
 async def test_every_write_honours_a_precondition_or_refuses_it(header, prepared: Any) -> None:
     async with prepared() as node:
         for route in routes():
@@ -207,7 +209,7 @@ def test_patterns_are_regular_expressions_of_javascript() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", KEYS, ids=" ".join)
-@pytest.mark.thorough(keep_one_in=4)
+@pytest.mark.thorough(unless=r"^GET /v1/leases/\{id\}$")
 async def test_a_call_as_documented_is_answered_as_documented(key: Key, prepared: Any) -> None:
     operation = described(key)
     if key[1] == "/v1/ws":
@@ -225,6 +227,7 @@ async def test_a_call_as_documented_is_answered_as_documented(key: Key, prepared
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", KEYS, ids=" ".join)
+@pytest.mark.thorough(keep_one_in=5)
 async def test_only_documented_query_parameters_are_accepted(key: Key, prepared: Any) -> None:
     if key[1] == "/v1/ws":
         return

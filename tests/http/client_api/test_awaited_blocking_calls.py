@@ -47,7 +47,7 @@ def frozen(node):
         thawed.set()
 
 
-@pytest.mark.thorough(keep_one_in=2)
+@pytest.mark.thorough(unless="^node session$")
 async def test_other_tasks_run_beside_an_awaited_call(mailer, node):
     with frozen(node):
         calls = asyncio.gather(mailer.send(), mailer.count().until(), mailer.jobs.take())
@@ -68,7 +68,7 @@ async def test_other_tasks_run_beside_an_awaited_call(mailer, node):
     assert mailer.jobs.take(timeout=0).result().item == "second", "as in a notebook"
 
 
-@pytest.mark.thorough(keep_one_in=5)
+@pytest.mark.thorough
 def test_a_timeout_ends_the_wait_and_loses_neither_command_nor_job(mailer, node):
     sending = mailer.send()
     with frozen(node):
@@ -114,7 +114,7 @@ async def lets_others_run(call):
 
 
 @pytest.mark.parametrize(("kind", "arguments"), [("lock", ()), ("semaphore", (1,)), ("elect", ())])
-@pytest.mark.thorough(keep_one_in=3)
+@pytest.mark.thorough(unless="^node-semaphore-arguments1$")
 async def test_views_that_await_under_a_blocking_lock_take_turns(connection, kind, arguments):
     async def view():
         with getattr(connection, kind)("a", *arguments, wait=5) as held:
@@ -126,7 +126,7 @@ async def test_views_that_await_under_a_blocking_lock_take_turns(connection, kin
     assert await asyncio.gather(view(), view(), view()) == [1, 2, 3]
 
 
-@pytest.mark.thorough(unless="node")
+@pytest.mark.thorough
 def test_only_the_task_that_holds_a_lock_blocks(connection, blocks_for):
     blocks_for(60)
 
@@ -242,7 +242,7 @@ async def test_calls_that_need_not_wait_block_even_after_a_long_wait(connection,
                 assert not await lets_others_run(anext(counts))
 
 
-@pytest.mark.thorough(unless="node")
+@pytest.mark.thorough
 async def test_each_lock_has_its_own_time_and_a_wait_counts_for_all_locks(connection, blocks_for):
     mailer = Mailer(connection)
     blocks_for(60)

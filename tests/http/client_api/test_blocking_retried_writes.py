@@ -182,6 +182,7 @@ def test_closing_leaves_the_outcome_of_a_sent_write_open(site, monkeypatch):
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.parametrize("kind", ["fork", pytest.param("gevent", marks=pytest.mark.hosts)])
+@pytest.mark.thorough
 def test_other_kinds_of_workers_count_once(site, authority, kind):
     if kind == "gevent":
         pytest.importorskip("gevent")

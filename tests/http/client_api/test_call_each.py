@@ -111,6 +111,7 @@ async def test_single_rows_are_checked_concurrently_and_the_first_bad_one_is_nam
         assert (max(counts), await loaded(nodes)) == (row_loader.CHECKS_AT_ONCE, [])
 
 
+@pytest.mark.thorough
 async def test_files_as_people_save_them_are_read_exactly_or_refused(tmp_path):
     async with cluster(tmp_path, machine=Guests) as nodes:
         rows = lines(2, name=(name := "Zoe\u0308\u00a0\u2028\x85\0\n"))
@@ -139,6 +140,7 @@ async def test_a_forgotten_result_names_both_lines_at_which_to_go_on(tmp_path, m
         assert "if the data has line 3 too, go on with --from-line 4, else with 3" in output
 
 
+@pytest.mark.thorough
 async def test_a_refused_row_ends_the_load_at_its_line(tmp_path):
     async with cluster(tmp_path, machine=Guests) as nodes:
         rows = lines(50)

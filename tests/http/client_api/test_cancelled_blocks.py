@@ -60,6 +60,7 @@ async def test_a_cancelled_take_leaves_no_waiter_and_gives_its_job_back(kind, ca
 
 
 @each_connection("leader", "follower", "Client")
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_cancelled_block_closes_its_session(kind, canceller):
     async def entered(stay):
         async with cluster.handle.open_session():
@@ -106,6 +107,7 @@ async def test_a_cancelled_client_closes_all_its_sessions(canceller):
 
 
 @each_connection("Client", "SyncClient")
+@pytest.mark.thorough(unless="scope-Client")
 async def test_a_cancelled_block_closes_its_watch(kind, canceller, monkeypatch):
     async def block(stay):
         async with aclosing(Mailer(cluster.handle).count().watch()) as counts:

@@ -97,7 +97,7 @@ async def test_opens_that_wait_are_bounded_for_the_whole_node(framing):
 
 
 @pytest.mark.parametrize("seed", seeds(2))
-@pytest.mark.thorough(unless="0-direct_connection")
+@pytest.mark.thorough
 async def test_fuzzed_frames_harm_no_other_connection(framing, seed, caplog):
     random = Random(seed)
     queries = ["prefix=key&from_revision=1", "query=%7B%22get%22%3A%7B%22key%22%3A%22a%22%7D%7D&consistency=stale"]

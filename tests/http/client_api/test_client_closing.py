@@ -42,7 +42,7 @@ async def lock(client: Client) -> None:
 @pytest.mark.parametrize(
     ("kind", "use"), [(HttpClusterClient, write), (Client, write), (Client, keep_a_session), (Client, lock)]
 )
-@pytest.mark.thorough(keep_one_in=5)
+@pytest.mark.thorough
 async def test_a_close_cancelled_at_any_step_leaves_no_task_and_no_connection(
     tmp_path: Path, kind, use, canceller
 ) -> None:

@@ -71,7 +71,7 @@ async def test_a_query_runs_once_and_has_the_whole_timeout(tmp_path, count):
 
 
 @pytest.mark.parametrize("is_watched", [False, True])
-@pytest.mark.thorough(unless="True")
+@pytest.mark.thorough
 async def test_a_query_ends_when_its_client_has_gone(tmp_path, is_watched):
     async with client_of(tmp_path) as client:
         call = Reports(client, timeout=60).report(60)

@@ -19,6 +19,7 @@ def loop_factory(request):
     return pytest.importorskip(request.param).new_event_loop
 
 
+@pytest.mark.slow
 async def test_a_client_works_with_tls_and_forgets_its_closed_connections():
     url, secret = f"https://127.0.0.1:{free_ports(1)[0]}", secrets.token_hex(32)
     async with (

@@ -66,6 +66,7 @@ async def test_reads_and_writes_share_a_connection_and_neither_waits_for_all_of_
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_values_that_exceed_one_answer_are_fetched_in_several(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ async def test_a_write_whose_answer_is_lost_has_one_effect_under_a_session(tmp_p
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_many_writes_of_a_session_among_breaking_connections_have_one_effect_each(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path) as nodes,

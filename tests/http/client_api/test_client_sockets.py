@@ -114,6 +114,7 @@ async def test_a_socket_that_waits_for_an_answer_is_not_idle(api_node: Any, monk
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_a_socket_that_waits_for_a_lock_is_not_closed_as_silent_or_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, posted: list[str]
 ) -> None:

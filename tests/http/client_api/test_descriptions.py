@@ -67,6 +67,7 @@ async def test_a_remote_caller_is_sent_to_the_log_which_has_every_frame(caplog):
     assert "schema.py" in caplog.text
 
 
+@pytest.mark.thorough
 async def test_a_client_without_files_says_so(monkeypatch):
     def refuse(*arguments, **options):
         raise OSError(errno.EMFILE, "Too many open files")

@@ -41,6 +41,7 @@ async def test_an_increment_is_one_put_that_keeps_the_lease(tmp_path, is_remote)
                 await one.kv_increment(*arguments)
 
 
+@pytest.mark.thorough
 async def test_rights_and_quotas_apply_to_a_blocking_client(tmp_path):
     def use(node):
         with SyncClient([node.url], token=node.tokens["mine"], retry_writes=True) as client:

@@ -51,7 +51,7 @@ def journal(request, tmp_path):
         yield journal
 
 
-@pytest.mark.thorough(unless="blocking node")
+@pytest.mark.thorough
 def test_a_slow_clean_up_finishes_and_no_command_is_repeated(journal):
     transfer = journal.transfer(2 * CLEAN_UP_SECONDS)
     with pytest.raises(TimeoutError, match="was cancelled"):
@@ -72,6 +72,7 @@ async def test_a_cancelled_await_is_not_repeated_either(journal, canceller):
         transfer.result(timeout=5)
 
 
+@pytest.mark.thorough(unless="async node")
 def test_after_a_success_it_keeps_its_result(journal):
     journal.note("approved").result()
     (transfer := journal.transfer()).result(timeout=10)

@@ -61,6 +61,7 @@ def judge_timeout(value, outcome, usual):
 
 
 @pytest.mark.parametrize(("kind", "part", "name"), list(all_methods()))
+@pytest.mark.slow
 async def test_a_mistake_harms_only_its_caller(kind, part, name):
     parameters = parameters_of(kind, part, name)
     made, usual = 0, None

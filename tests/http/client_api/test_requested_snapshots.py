@@ -48,6 +48,7 @@ async def served():
         yield client, machine
 
 
+@pytest.mark.slow
 async def test_every_download_waits_for_it():
     async with served() as (client, machine):
         assert b"second" not in await download(client)

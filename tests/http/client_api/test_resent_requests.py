@@ -37,7 +37,7 @@ async def post(url, session, path, body, floor=0):
     ("machine", "form"),
     [(Everywhere, "method"), (OnLeader, "method"), (Custom, "json"), (Custom, "base64"), (Custom, "msgpack")],
 )
-@pytest.mark.thorough(unless="Custom-base64")
+@pytest.mark.thorough
 async def test_every_node_recognises_a_retry_and_refuses_another_command(tmp_path, machine, form):
     async with cluster(tmp_path, 3, machine, storage="memory:") as nodes, Client([nodes.urls["n1"]]) as client:
         session = await client.open_session()

@@ -60,7 +60,7 @@ def small_limit(monkeypatch):
 
 
 @pytest.mark.parametrize("retry_writes", [False, True])
-@pytest.mark.thorough(unless="True")
+@pytest.mark.thorough
 async def test_a_record_among_the_arguments_counts_once(retry_writes, monkeypatch):
     # A refused call is sent again in its older form if that loses nothing, which would hide the refusal.
     monkeypatch.setattr("raftkit_core.replicated.calls.CallSender.other_form", lambda *_: None)
@@ -81,6 +81,7 @@ async def test_a_result_above_the_limit_is_computed_once():
         assert len(RUNS) <= 2  # the first try is in a frame
 
 
+@pytest.mark.thorough
 async def test_a_watch_ends_at_a_result_above_the_limit(small_limit):
     async with served() as (_, client):
         async with aclosing(Archive(client).report(90_000).watch()) as results:
@@ -91,7 +92,7 @@ async def test_a_watch_ends_at_a_result_above_the_limit(small_limit):
 
 
 @pytest.mark.parametrize("retry_writes", [False, True])
-@pytest.mark.thorough(unless="False")
+@pytest.mark.thorough
 async def test_only_the_results_that_do_not_fit_into_a_frame_fail(small_limit, retry_writes):
     async with served(retry_writes=retry_writes) as (raft, client):
         assert len(await Archive(client).take(99_000)) == 99_000
@@ -104,7 +105,7 @@ async def test_only_the_results_that_do_not_fit_into_a_frame_fail(small_limit, r
 
 
 @pytest.mark.parametrize("retry_writes", [False, True])
-@pytest.mark.thorough(unless="False")
+@pytest.mark.thorough
 async def test_a_posted_command_with_too_large_a_result_is_reported_as_applied(small_limit, retry_writes, monkeypatch):
     monkeypatch.setattr("raftkit_http.client.pipeline.MAX_FRAMED_REQUEST_BYTES", 0)
     async with served(retry_writes=retry_writes) as (raft, client):
@@ -113,6 +114,7 @@ async def test_a_posted_command_with_too_large_a_result_is_reported_as_applied(s
         assert (raised.value.outcome, raft.machine.state.count) == ("applied", 2)
 
 
+@pytest.mark.thorough
 async def test_a_watch_with_too_long_a_url_fails_at_once():
     async with served() as (_, client):
         async with aclosing(Archive(client).report(1, "p" * 20_000).watch()) as results:

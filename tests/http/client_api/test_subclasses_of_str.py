@@ -85,7 +85,7 @@ def arguments(text):
 
 @each_connection("leader", "follower", "Client", "SyncClient+retries", "raftkit_cluster")
 @pytest.mark.parametrize("run_on", ["leader", "all"])
-@pytest.mark.thorough(keep_one_in=5)
+@pytest.mark.thorough(unless="^leader-leader$")
 async def test_a_method_gets_plain_text_in_every_place(kind, run_on):
     machine = notes(run_on)
 

@@ -25,6 +25,7 @@ def renew_after_each_range(reader, writer, ttls):
 
 @each_connection("leader", "follower", "Client")
 @pytest.mark.parametrize("ttl", [900, inf, None])
+@pytest.mark.slow
 async def test_the_time_is_read_while_the_key_changes(kind, ttl):
     async with connected(kind) as cluster:
         await cluster.nodes["n1"].kv_put("key", b"", ttl=600)

@@ -25,7 +25,7 @@ class App(Replicated, name="app/1"):
 
 
 @each_connection()
-@pytest.mark.thorough(keep_one_in=2)
+@pytest.mark.thorough(unless="^raftkit_cluster$")
 async def test_every_connection_has_them(kind):
     async def result(call):
         return call.result() if is_blocking(kind) else await call
@@ -53,6 +53,7 @@ async def test_every_connection_has_them(kind):
 
 
 @each_connection("SyncClient")
+@pytest.mark.thorough
 async def test_async_code_can_subscribe_through_a_blocking_client(kind):
     async with connected(kind, App) as cluster:
         notes = App(cluster.handle).notes
@@ -83,6 +84,7 @@ async def test_callers_without_the_class_use_json():
 
 
 @each_connection("follower", "Client")
+@pytest.mark.thorough(unless="follower")
 async def test_after_a_restore_only_the_subscribers_of_lost_messages_fall_behind(kind, tmp_path):
     async with connected(kind, App) as cluster:
         notes, leader = App(cluster.handle, timeout=30).notes, cluster.nodes["n1"]

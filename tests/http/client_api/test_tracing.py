@@ -49,6 +49,7 @@ def test_keys_locks_and_sessions(connection):
 
 
 @pytest.mark.parametrize("machine", [Mailer])
+@pytest.mark.thorough(unless="node-Mailer")
 def test_methods_of_a_class(connection):
     mailer = Mailer(connection)
     with recorded_spans() as spans, spans.tracer.start_as_current_span("request"):

@@ -28,6 +28,7 @@ async def snapshot(network):
 
 
 @pytest.mark.parametrize("send", [appends, snapshot])
+@pytest.mark.thorough(unless="appends")
 async def test_a_transfer_may_take_longer_than_its_timeout(send, monkeypatch):
     monkeypatch.setattr(snapshots, "KEEPALIVE_INTERVAL", 0.2)
     async with pair() as p:

@@ -144,6 +144,7 @@ async def responses(folder: Path, seed: int, world: int) -> list[tuple[Any, ...]
 
 
 @pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.thorough(unless="^0$")
 async def test_random_requests_neither_see_nor_change_what_is_outside(
     tmp_path_factory: pytest.TempPathFactory, seed: int
 ) -> None:

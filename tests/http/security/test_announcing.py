@@ -28,6 +28,7 @@ POLICY = AutopilotPolicy(3, ("db-*",), stable_after_ms=0)
 
 
 @pytest.mark.real_io
+@pytest.mark.thorough
 async def test_nodes_join_by_a_name_that_no_certificate_has(authority, caplog) -> None:
     caplog.set_level(logging.INFO, "raftkit")
     async with AsyncExitStack() as stack:

@@ -31,6 +31,7 @@ NODES = ("n1", "n2", "n3")
 
 
 @pytest.mark.claim("threat-T15", "threat-T28")
+@pytest.mark.thorough
 async def test_certificates_are_rotated_without_a_failed_write(
     authority: Any, other_authority: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:

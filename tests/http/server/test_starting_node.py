@@ -53,6 +53,7 @@ async def status_of(port: int, path: str) -> int:
                 await asyncio.sleep(0.01)
 
 
+@pytest.mark.thorough
 async def test_a_starting_node_is_alive_and_refuses_everything_else(port: int) -> None:
     machine = SlowToOpen()
     opening = start(port, machine)

@@ -374,6 +374,7 @@ class Members(Replicated, run_on="leader"):
         del self.mails[id]
 
 
+@pytest.mark.thorough
 async def test_the_page_looks_a_record_up_by_an_index() -> None:
     (url,) = free_urls(1)
     node = open_raft("n1", storage="memory:", network=url, state_machine=Members, initial_cluster={"n1": Node(url)})

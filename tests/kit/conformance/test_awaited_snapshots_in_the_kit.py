@@ -40,6 +40,7 @@ def outcomes(machine, only):
     return {result.outcome for result in results} - {"skipped"}
 
 
+@pytest.mark.thorough
 def test_a_coroutine_passes():
     assert outcomes(Awaits, ("test_m3", "test_m4_a_view")) == {"passed"}
 

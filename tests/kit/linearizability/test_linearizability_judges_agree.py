@@ -61,7 +61,7 @@ def test_the_zone_check_agrees_with_the_search_on_thousands_of_histories() -> No
 
 
 @pytest.mark.parametrize("kinds", KINDS)
-@pytest.mark.thorough(unless="register")
+@pytest.mark.thorough
 def test_every_checker_accepts_the_history_of_a_real_register(kinds: str) -> None:
     for seed in range(60):
         history = random_history(Random(seed), 120, clients=4, kinds=KINDS[kinds], witness=True)
@@ -71,6 +71,7 @@ def test_every_checker_accepts_the_history_of_a_real_register(kinds: str) -> Non
         assert judge(without_witness(history)).verdict == "linearizable"
 
 
+@pytest.mark.thorough
 def test_the_witness_check_finds_what_the_search_finds() -> None:
     """The cheap witness check finds nearly every corrupted response that makes a history non-linearizable."""
     illegal = named = 0

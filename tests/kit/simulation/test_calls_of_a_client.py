@@ -23,6 +23,7 @@ def test_the_calls_take_the_arguments_of_a_client():
 
 
 @FAULTS
+@pytest.mark.slow
 async def test_keys_leases_watches_and_locks_outlast_the_leader(raftkit_cluster, fault):
     client = raftkit_cluster
     lease = await client.lease_grant(10)
@@ -49,6 +50,7 @@ async def test_keys_leases_watches_and_locks_outlast_the_leader(raftkit_cluster,
 
 @FAULTS
 @pytest.mark.raftkit_cluster(machine=Mailer)
+@pytest.mark.slow
 async def test_only_a_session_repeats_a_write_that_was_under_way(raftkit_cluster, fault):
     cluster = raftkit_cluster
     async with cluster.open_session() as session:

@@ -51,6 +51,7 @@ async def is_quick(cluster):
 
 
 @pytest.mark.parametrize("name", DELAYS)
+@pytest.mark.slow
 async def test_a_fault_delays_or_stops_writes(name):
     async with Simulation(0, 3) as cluster:
         await cluster.kv_put("warm", b"up")

@@ -169,6 +169,7 @@ async def test_v11_without_faults_nobody_is_elected_after_the_first() -> None:
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
+@pytest.mark.thorough(unless="leader")
 async def test_v12_a_quick_restart_causes_at_most_one_election(who: str) -> None:
     async with Simulation(seed=7, nodes=3) as sim:
         leader = await sim.leader()

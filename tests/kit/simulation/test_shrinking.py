@@ -140,7 +140,7 @@ def test_a_single_node_and_an_early_end_are_no_violation(ring: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ring", sorted(HARNESSES))
-@pytest.mark.thorough(unless="engine")
+@pytest.mark.thorough
 def test_the_saved_test_fails_with_the_bug_and_names_what_is_wrong(ring: str) -> None:
     mutant = {"engine": "commit-minus-one", "runtime": "vote-left-out-of-the-batch"}[ring]
     seed = finding_seed(ring, mutant, "mixed", 3.0)

@@ -50,6 +50,7 @@ async def _awaited(storage: SimLogStorage, batch: LogBatch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_crash_keeps_any_prefix_of_a_write_or_all_or_nothing() -> None:
     assert await crashed_in_a_write(atomic=False) == {(0, 0), (2, 0), (2, 1), (2, 2), (2, 3)}
     assert await crashed_in_a_write(atomic=True) == {(0, 0), (2, 3)}
@@ -160,6 +161,7 @@ async def test_a_stale_disk_is_detected_and_retired() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_held_responses_arrive_late_and_change_nothing() -> None:
     async with Simulation(seed=5, nodes=3) as sim:
         first = await sim.settle()
@@ -193,6 +195,7 @@ async def test_damaged_frames_end_connections_and_change_nothing() -> None:
         assert sim.trace.coverage["net.duplicate"] > 0
 
 
+@pytest.mark.slow
 async def test_a_paused_node_keeps_its_timers_and_its_clock_goes_on() -> None:
     async with Simulation(seed=7, nodes=3) as sim:
         leader = await sim.settle()
@@ -207,6 +210,7 @@ async def test_a_paused_node_keeps_its_timers_and_its_clock_goes_on() -> None:
         assert sim.hub.counts["vote"] == before["vote"]
 
 
+@pytest.mark.slow
 async def test_a_session_writes_once_despite_lost_responses_and_duplicate_requests() -> None:
     async with Simulation(seed=10, nodes=3) as sim:
         await sim.settle()
@@ -252,6 +256,7 @@ async def test_a_wait_timeout_describes_the_cluster() -> None:
             await sim.leader(timeout=1)
 
 
+@pytest.mark.slow
 async def test_writes_succeed_when_frames_arrive_in_bursts() -> None:
     async with Simulation(seed=8, nodes=3) as sim:
         leader = await sim.settle()
@@ -264,6 +269,7 @@ async def test_writes_succeed_when_frames_arrive_in_bursts() -> None:
         sim.check()
 
 
+@pytest.mark.slow
 async def test_a_cancelled_start_leaves_the_node_down() -> None:
     async with Simulation(seed=9, nodes=3) as sim:
         leader = await sim.settle()

@@ -43,6 +43,7 @@ class Tally(Replicated, run_on="leader"):
 
 
 @pytest.mark.parametrize(("nodes", "compared"), [(1, {}), (3, {"results": 5, "states": 3})])
+@pytest.mark.slow
 async def test_only_the_checks_that_had_something_to_judge_are_reported(nodes: int, compared: dict[str, int]) -> None:
     async with Simulation(nodes=nodes, machine=Tally) as sim:
         for _ in range(5):
@@ -74,6 +75,7 @@ async def test_a_paused_leader_is_replaced_and_follows_when_it_wakes() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_the_minority_side_of_a_partition_writes_nothing() -> None:
     async with Simulation(seed=3, nodes=5) as sim:
         first = await sim.leader()
@@ -101,6 +103,7 @@ async def test_a_one_way_cut_from_the_leader_to_a_follower_causes_no_election() 
         sim.check()
 
 
+@pytest.mark.slow
 async def test_a_wiped_node_is_not_a_voter_any_more() -> None:
     async with Simulation(seed=5, nodes=3) as sim:
         leader = await sim.leader()

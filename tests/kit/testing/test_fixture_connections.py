@@ -27,7 +27,7 @@ async def test_a_with_block_does_not_stop_the_cluster(raftkit_cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("raftkit_cluster", range(3), indirect=True)
-@pytest.mark.thorough(unless="^1$")
+@pytest.mark.thorough
 async def test_keys_expire_on_time(raftkit_cluster):
     await raftkit_cluster.kv_put("login", b"ann", ttl=60)
     await asyncio.sleep(59.8)

@@ -37,6 +37,7 @@ async def test_an_async_property_test_runs_its_examples(number: int) -> None:
         ),
     ],
 )
+@pytest.mark.thorough
 def test_what_an_async_test_leaves_behind_fails_it(pytester: pytest.Pytester, body: str, expected: str) -> None:
     pytester.makeconftest(CONFTEST.read_text())
     pytester.makepyfile(f"import asyncio\nasync def test_it():\n    {body}\n")

@@ -19,6 +19,7 @@ from raftkit_core.testing.cluster import memory_cluster, outcome
 MIB = 2**20
 
 
+@pytest.mark.slow
 def test_threads_run_one_call_at_a_time():
     mailer, interval = rehearse(Mailer), sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
@@ -41,6 +42,7 @@ def test_a_waiting_thread_gets_the_job_of_another(timeout):
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_a_waiting_task_gets_the_job_of_another_and_no_wait_is_endless():
     jobs = rehearse(Mailer).jobs
     with pytest.raises(WaitTimeout):

@@ -98,11 +98,13 @@ def source(**markers):
     ("arguments", "passed"),
     [([], "a"), (["test_x.py"], "a b"), (["-m", "fuzz"], "c"), (["--part", "slow"], "b"), (["--part", "all"], "a b c")],
 )
+@pytest.mark.slow
 def test_a_run_selects_by_its_arguments(run, pytester, arguments, passed):
     pytester.makepyfile(test_x=source(a="", b="slow", c="fuzz"))
     assert run(*arguments) == [passed, ""]
 
 
+@pytest.mark.slow
 def test_the_default_run_does_not_import_a_slow_file(run, pytester):
     pytester.makepyfile(test_x=source(a=""), test_y="import pytest\npytestmark = [\n    pytest.mark.slow,\n]\n1 / 0")
     assert run() == ["a", ""]

@@ -89,6 +89,7 @@ async def test_a_failed_disk_stops_only_its_group_and_the_last_one_ends_the_prog
 @pytest.mark.parametrize(
     "serving", [["west"], pytest.param(["east", "west"], marks=pytest.mark.thorough)], ids="+".join
 )
+@pytest.mark.thorough
 async def test_the_groups_that_can_start_serve_until_sigterm(tmp_path, serving):
     host = Host(tmp_path)
     if "east" not in serving:

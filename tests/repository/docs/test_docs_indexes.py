@@ -48,7 +48,7 @@ def stocked(tmp_path, monkeypatch):
         ("keep_only", [30], {id: [] for id in range(0, BOOKS, 7)}),
     ],
 )
-@pytest.mark.thorough(unless="remove_author-arguments1-expected1")
+@pytest.mark.thorough
 async def test_a_batch_job_survives_its_leaders(job, arguments, expected, stocked):
     async with memory_cluster(3, machine=stocked) as cluster:
         leader = await cluster.leader()

@@ -73,7 +73,7 @@ RUN_ONCE = [block for block in PYTHON if block is not QUICKSTART]
 
 
 @pytest.mark.parametrize("program", [text for _, text in RUN_ONCE], ids=[where for where, _ in RUN_ONCE])
-@pytest.mark.thorough(keep_one_in=7)
+@pytest.mark.thorough(unless=r"^docs/plugins/services\.md:11$")
 def test_the_block_runs(program: str, tmp_path: Path) -> None:
     run_as_described(program, tmp_path)
 

@@ -239,6 +239,7 @@ def test_check_upgrade_accepts_the_page(release):
         ),
     ],
 )
+@pytest.mark.thorough(unless="mistake0-keep the old form")
 def test_check_upgrade_finds_a_wrong_migration(release, mistake, complaint):
     old, new = release("ledger_old"), release("ledger_new", *edits_of_the_page(), mistake)
     with pytest.raises(AssertionError, match=complaint):

@@ -92,7 +92,7 @@ def test_only_a_client_that_never_reached_a_node_fails_at_once_where_nothing_lis
 
 
 @pytest.mark.parametrize("first", ["read", "write", "watch"])
-@pytest.mark.thorough(keep_one_in=2)
+@pytest.mark.thorough(unless="^websocket-read$")
 def test_calls_get_past_many_forgotten_connections(kind, first):
     async def scene(world, host):
         async with kind([host.url], timeout=2) as client:
@@ -213,6 +213,7 @@ def test_a_rolling_restart_behind_the_balancer_costs_no_error(kind):
 
 
 @pytest.mark.parametrize("timeout", [365 * 86400, math.inf, math.nan, "5"])
+@pytest.mark.thorough(keep_one_in=2)
 def test_an_unusual_timeout_concerns_only_its_own_call(kind, timeout):
     async def scene(world, host):
         async def write():

@@ -32,7 +32,7 @@ class CountingClient(Client):
 
 
 @pytest.mark.parametrize("is_direct", [True, False])
-@pytest.mark.thorough(unless="True")
+@pytest.mark.thorough
 def test_concurrent_queries_at_a_follower_share_frames_and_see_every_write(monkeypatch, is_direct):
     async def scene(world, leader):
         follower = next(host for host in world.cluster.members if host is not leader)
@@ -98,7 +98,7 @@ def test_a_lone_query_at_the_leader_needs_no_task(monkeypatch, consistency):
 
 
 @pytest.mark.parametrize("is_direct", [True, False])
-@pytest.mark.thorough(unless="False")
+@pytest.mark.thorough
 def test_a_query_is_counted_once_even_if_it_reads_the_time(monkeypatch, is_direct):
     async def scene(world, leader):
         async with CountingClient([leader.url], discover=False) as client:

@@ -168,7 +168,7 @@ async def troubles_of(cluster):
 
 
 @pytest.mark.parametrize("what", ["leases", "sessions", "writes in sessions", "lock requests"])
-@pytest.mark.thorough(unless="leases")
+@pytest.mark.thorough
 def test_a_reached_limit_is_logged_and_makes_the_cluster_degraded(play, monkeypatch, what):
     monkeypatch.setattr(run, "Config", lambda: Config(max_leases=1))
 

@@ -63,6 +63,7 @@ def play(seed, kind=lock):
 
 
 @pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.thorough(unless="^0$")
 def test_a_writer_is_alone_and_is_not_starved(seed):
     play(seed, semaphore if seed % 2 else lock)
 

@@ -113,7 +113,7 @@ async def first_write(client):
                 return await client.kv_put("key", b"")
 
 
-@pytest.mark.thorough(unless=r"^1\.5-settings1-100-1$")
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(1, 21))
 @pytest.mark.parametrize(("round_trip", "settings", "seconds"), [(0.3, {}, 20), (1.5, SLOW_LINKS, 100)])
 def test_the_survivors_elect_a_leader_at_the_longest_allowed_round_trip(far, round_trip, settings, seconds, seed):
@@ -144,7 +144,7 @@ def test_a_write_does_not_wait_for_the_whole_dial_to_a_leader_that_hangs(far):
     ("between_followers", "text"),
     [(0.29, "at most 290 ms"), (0.4, "between n2 and n3 takes 400 ms"), (100, "n3 cannot connect to n2")],
 )
-@pytest.mark.thorough(unless="100-n3 cannot connect to n2")
+@pytest.mark.thorough
 def test_the_doctor_looks_at_the_link_between_followers(far, between_followers, text):
     async def main(world):
         world.network.separate(["n2"], ["n3"], between_followers)
@@ -177,7 +177,7 @@ async def longest_write_during(world, host, operation):
 
 
 @pytest.mark.parametrize(("host", "stops"), [("n1", False), ("n2", False), ("n3", False), ("n2", True), ("n3", True)])
-@pytest.mark.thorough(unless="n1-False")
+@pytest.mark.thorough
 def test_the_first_transfer_delays_a_write_by_five_round_trips_at_most(far, host, stops):
     async def main(world):
         operation = world.stop("n1") if stops else world.rafts["n1"].admin.transfer_leader("n2")
@@ -253,7 +253,7 @@ def test_a_client_does_not_return_to_a_near_node_that_is_not_ready(far):
 
 @pytest.mark.parametrize("nodes", [NODES, ["n1"]], ids=["three endpoints", "one"])
 @pytest.mark.parametrize("call", ["list", "get", "gets", "get over a WebSocket", "write in a frame", "write by POST"])
-@pytest.mark.thorough(unless="^write by POST-three endpoints$")
+@pytest.mark.thorough
 def test_a_transfer_that_needs_most_of_the_timeout_is_made_once(far, call, nodes, monkeypatch):
     size = 200_000 if "frame" in call else 900_000
     if "WebSocket" in call:

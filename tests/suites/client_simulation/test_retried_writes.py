@@ -59,7 +59,7 @@ async def unanswered(world, leader, *calls):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "freeze", "partition", "disk"])
-@pytest.mark.thorough(unless="partition")
+@pytest.mark.thorough
 def test_commands_outlast_their_leader(fault):
     async def scene(world, leader):
         async with client_of(leader) as client:
@@ -106,6 +106,7 @@ def test_more_http_requests_than_connections_outlast_a_frozen_leader():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("retries", [True, False])
+@pytest.mark.thorough(unless="False")
 def test_only_the_option_recovers_the_lost_results_of_key_writes(retries):
     async def scene(world, leader):
         async with client_of(leader, retry_writes=retries) as client:
@@ -278,6 +279,7 @@ def test_a_wrong_address_fails_at_once():
     simulate(scene)
 
 
+@pytest.mark.slow
 def test_a_session_and_a_lock_write_for_as_long_as_their_client():
     async def scene(world, host):
         client = client_of(host, timeout=40, lock_ttl=60, retry_writes=False)

@@ -50,7 +50,7 @@ def test_a_program_goes_on_after_a_pause_beyond_the_time_of_its_session(role):
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("after", [0.01, 0.03, 0.05])
-@pytest.mark.thorough(unless=r"0\.05-follower")
+@pytest.mark.thorough
 def test_writes_under_way_survive_a_pause_of_their_program(role, after):
     async def scene(world, leader):
         host = leader if role == "leader" else others(world, leader)[0]

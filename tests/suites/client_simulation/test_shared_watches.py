@@ -165,6 +165,7 @@ def writes(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.thorough(unless="^0$")
 def test_streams_that_come_go_lag_and_lose_their_rights_get_exactly_their_changes(tmp_path, writes, seed):
     play(tmp_path, partial(come_and_go, Random(seed)))
     assert writes[True] > 20

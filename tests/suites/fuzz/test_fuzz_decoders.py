@@ -87,6 +87,7 @@ def test_accepted_input_survives_a_round_trip(kind: wire.Kind) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
     """Fails for a new decoder until it is listed here, with the target that fuzzes it or the reason why none does."""
     reached = {

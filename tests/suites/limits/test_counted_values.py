@@ -55,6 +55,7 @@ def test_both_formats_accept_exactly_what_the_settings_allow(inner, indent):
             check(Config(max_request_objects=objects - 1))
 
 
+@pytest.mark.slow
 def test_numbers_with_thousands_of_digits_count_as_many_values():
     for document in ([10**3999] * 124, [10**998] * 1000, [str(10**3999)] * 1000):
         assert decode_json(json.dumps(document).encode(), list) == document

@@ -47,7 +47,7 @@ async def pause_channels(stack, url, first):
 @pytest.mark.slow
 @pytest.mark.own_requests
 @pytest.mark.parametrize("pause", [pause_requests, pause_etcd_watches, pause_channels])
-@pytest.mark.thorough(unless="pause_etcd_watches")
+@pytest.mark.thorough
 async def test_a_large_change_passes_paused_readers_that_lag(pause, monkeypatch):
     """The node's memory has room for a few of their events, but not for one of each reader. JSON doubles
     these values, so the window of a channel ends within the second."""

@@ -74,6 +74,7 @@ async def test_a_small_call_does_not_overtake_a_large_one(kind):
 
 @pytest.mark.parametrize("spoil", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.thorough(unless="False-False")
 async def test_no_reader_sees_a_commit_that_is_not_finished(spoil, waits):
     async with served(Shelf) as (raft, _, _):
         machine, shelf = raft.machine, Shelf(raft)

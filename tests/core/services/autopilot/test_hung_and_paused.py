@@ -31,6 +31,7 @@ async def with_standby(**settings) -> AsyncIterator[tuple[Simulation, str, str]]
 
 
 @pytest.mark.parametrize("unflushed_bytes", [2**20, 2**26], ids=["it answers that it is busy", "it answers heartbeats"])
+@pytest.mark.thorough(unless="it answers that it is busy")
 async def test_a_voter_with_a_hung_disk_is_replaced(unflushed_bytes: int) -> None:
     async with with_standby(max_unflushed_bytes=unflushed_bytes, max_entry_bytes=2**20) as (sim, leader, hung):
         sim.disk(hung).hung = True

@@ -75,6 +75,7 @@ async def test_the_last_old_voter_may_stop_only_if_no_old_replica_would():
 
 
 @pytest.mark.parametrize("transfers", [False, True])
+@pytest.mark.thorough(unless="False")
 async def test_a_stopped_replica_is_removed_and_returns_with_its_data(transfers):
     async with piloted() as cluster:
         await cluster.join("n4", "n5", "n6", vote="never")

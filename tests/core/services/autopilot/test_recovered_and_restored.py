@@ -65,6 +65,7 @@ async def has_three_bound_voters(cluster: Piloted) -> None:
 
 
 @pytest.mark.parametrize("how", ["recover", "restore"])
+@pytest.mark.thorough(unless="restore")
 async def test_old_stores_stay_out_and_emptied_nodes_vote_once_autopilot_is_on_again(how: str, tmp_path: Path) -> None:
     async with piloted(4) as cluster:
         await cluster.applied((await cluster.newest.kv_put("kept", b"value")).revision)
@@ -93,6 +94,7 @@ async def test_old_stores_stay_out_and_emptied_nodes_vote_once_autopilot_is_on_a
         await has_three_bound_voters(cluster)
 
 
+@pytest.mark.thorough
 async def test_nodes_that_waited_with_empty_disks_follow_the_recovery_and_can_lose_a_disk_again() -> None:
     async with piloted() as cluster:
         await cluster.applied((await cluster.newest.kv_put("kept", b"value")).revision)

@@ -71,6 +71,7 @@ async def test_a_new_policy_ends_a_refusal_at_once_and_the_step_is_logged(caplog
     assert "takes a step of autopilot (admit): add n4 at " in caplog.text
 
 
+@pytest.mark.slow
 async def test_the_status_names_a_promotion_that_waits_for_stability() -> None:
     async with piloted(zones="aabc") as cluster:
         await cluster.pilot(stable_after_ms=4000)
@@ -82,6 +83,7 @@ async def test_the_status_names_a_promotion_that_waits_for_stability() -> None:
         assert (await cluster.report()).blocked is None
 
 
+@pytest.mark.slow
 async def test_the_status_names_the_move_of_a_standby() -> None:
     async with piloted(4) as cluster:
         await cluster.pilot(stable_after_ms=5000)

@@ -67,6 +67,7 @@ class Tallies(Piloted):
         return await Tally(self.raft(node_id), consistency="stale").get()
 
 
+@pytest.mark.thorough
 async def test_a_wrong_standby_is_never_promoted_also_not_before_it_was_compared():
     async with Tallies(n4=1000) as cluster:
         await cluster.pilot(stable_after_ms=0)

@@ -109,9 +109,7 @@ async def recovers(cluster, node_id):
     await cluster.has_all_keys(node_id)
 
 
-@pytest.mark.thorough(
-    unless="(seg|log|fresh.db)-replaced-running|kv.db-(flipped|deleted)-killed|raft.db(-wal)?-flipped-running"
-)
+@pytest.mark.thorough(unless=r"^raft\.log-replaced-running$")
 @pytest.mark.parametrize("state", ["running", "killed"])
 @pytest.mark.parametrize("harm", [flipped, cut, deleted, replaced])
 @pytest.mark.parametrize("name", FILES)
@@ -151,6 +149,7 @@ async def test_a_harmed_file(tmp_path, checks_often, make_adapters, name, harm, 
 
 
 @pytest.mark.parametrize("was_there", [True, False])
+@pytest.mark.thorough(unless="False")
 async def test_a_missing_state_is_damage_only_if_it_was_there(tmp_path, was_there):
     async with in_folders(tmp_path, policy=POLICY, rejoin_after_damage=True, **SQLITE_KV) as cluster:
         await cluster.write(50)

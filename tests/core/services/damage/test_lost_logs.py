@@ -87,6 +87,7 @@ async def test_the_only_node_keeps_its_memory_even_if_a_write_fails_before_it_lo
         await source.close()
 
 
+@pytest.mark.thorough
 async def test_a_node_without_a_log_rejoins_if_the_others_are_a_quorum(tmp_path):
     async with in_folders(tmp_path, policy=POLICY, rejoin_after_damage=True) as cluster:
         await cluster.write(50)
@@ -100,6 +101,7 @@ async def test_a_node_without_a_log_rejoins_if_the_others_are_a_quorum(tmp_path)
         await cluster.has_all_keys(lost.id)
 
 
+@pytest.mark.thorough
 async def test_a_node_without_a_log_keeps_running_while_the_others_are_no_quorum(tmp_path):
     async with in_folders(tmp_path, policy=POLICY, rejoin_after_damage=True) as cluster:
         await cluster.write(5)

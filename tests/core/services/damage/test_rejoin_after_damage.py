@@ -67,7 +67,7 @@ async def test_a_damaged_node_moves_its_own_data_whole_and_regains_its_vote(tmp_
 
 
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db", None])
-@pytest.mark.thorough(unless="^segments:log$")
+@pytest.mark.thorough
 async def test_damage_in_the_log_lets_a_node_rejoin(tmp_path, storage):
     async with piloted(tmp_path, storage=storage) as cluster:
         await cluster.write(50)
@@ -77,6 +77,7 @@ async def test_damage_in_the_log_lets_a_node_rejoin(tmp_path, storage):
 
 
 @pytest.mark.parametrize("was_deleted", [True, False])
+@pytest.mark.thorough(unless="False")
 async def test_a_missing_snapshot_is_damage_only_if_the_node_had_one_there(tmp_path, was_deleted):
     async with piloted(tmp_path, state_machine="kv" if was_deleted else "sqlite-kv") as cluster:
         await cluster.write(50)
@@ -164,7 +165,7 @@ async def test_a_node_does_not_set_aside_the_store_of_an_unfinished_rejoin(tmp_p
 
 
 @pytest.mark.parametrize("moves", [0, 1, 2])
-@pytest.mark.thorough(unless="1")
+@pytest.mark.thorough
 async def test_after_a_crash_during_the_move_the_new_store_bootstraps_no_cluster(tmp_path, monkeypatch, moves):
     async with piloted(tmp_path, storage=None) as cluster:
         await cluster.write(50)

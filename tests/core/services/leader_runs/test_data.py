@@ -58,6 +58,7 @@ def as_from_an_older_leader(raft, index):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commands", [15, pytest.param(400, marks=pytest.mark.slow)])
+@pytest.mark.thorough(unless="^15$")
 async def test_an_export_plus_the_feed_is_the_state(commands):
     async with running(1, Office) as (_, raft):
         for first in range(0, commands, 5):
@@ -172,6 +173,7 @@ class Restless(Office, name="office/1"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("voters", [1, 3])
+@pytest.mark.thorough(unless="^1$")
 async def test_commands_without_an_event_do_not_outdate_a_cursor(voters):
     async with running(voters, Restless, config=Config(feed_bytes=2000)) as (cluster, raft):
         await Restless(raft).add("bolt")

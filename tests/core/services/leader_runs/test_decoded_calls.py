@@ -33,6 +33,7 @@ class Counter(Replicated, name="counter/1", run_on="leader"):
         ([], False),
     ],
 )
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_call_is_decoded_or_refused(call, is_valid):
     async with running(machine=Counter) as (_, leader):
         with nullcontext() if is_valid else pytest.raises(BadCommand):

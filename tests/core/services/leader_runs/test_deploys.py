@@ -48,6 +48,7 @@ def stopped(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_leader_with_additions_hands_over_until_the_last_old_voter_stops():
     async with running() as (cluster, _):
         for node_id in ("n1", "n2"):
@@ -139,6 +140,7 @@ async def test_untyped_results_have_a_field_that_was_added_after_the_record_was_
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_an_old_voter_that_answers_but_cannot_lead_does_not_block_the_deploy():
     async with running() as (cluster, _):
         await lead(cluster, "n1")
@@ -151,6 +153,7 @@ async def test_an_old_voter_that_answers_but_cannot_lead_does_not_block_the_depl
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_types_are_never_recorded_at_the_cost_of_the_quorum():
     async with running() as (cluster, _):
         new = await install(cluster, "n1", Noting)
@@ -175,6 +178,7 @@ async def test_of_different_additions_those_of_a_quorum_are_recorded():
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_autopilot_replaces_all_voters_by_nodes_with_additions():
     async with running() as (cluster, leader):
         policy = AutopilotPolicy(voters=3, stable_after_ms=500, replace_after_ms=2000, admit=("n*",))
@@ -251,6 +255,7 @@ Old, Switched, Edited = counter(), counter(**SWITCH), counter(2, **SWITCH)
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_a_cluster_switches_node_by_node_and_keeps_its_data_timers_and_sessions():
     async with running(machine=Old) as (cluster, leader):
         session = await leader.open_session(ttl=60)

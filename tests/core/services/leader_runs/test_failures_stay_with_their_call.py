@@ -80,6 +80,7 @@ async def test_whatever_is_raised_costs_one_call(error):
         assert [timer.method for timer in await app.failed_timers()] == ["fail"]
 
 
+@pytest.mark.slow
 async def test_a_refused_call_is_freed():
     """Its future has the error, whose traceback leads back to the call."""
 

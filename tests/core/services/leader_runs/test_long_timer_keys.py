@@ -21,6 +21,7 @@ class App(Replicated, name="app/1"):
 
 
 @pytest.mark.parametrize(("length", "count"), [(6000, 1), (5, 700)])
+@pytest.mark.slow
 async def test_all_keys_expire_across_a_failover(length, count):
     async with Simulation(0, 3, machine=App, config=Config(max_entry_bytes=4096)) as cluster:
         await App(cluster).add(1, 20)

@@ -132,6 +132,7 @@ async def test_all_failed_timers_are_kept_and_retried_in_portions(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 async def test_more_than_ten_thousand_failed_timers_are_kept():
     async with running(1, machine=Seats) as (_, leader):
         seats = Seats(leader, timeout=60)

@@ -76,7 +76,7 @@ async def rewound(adapters, kind, index, *options):
 
 @every_storage
 @pytest.mark.parametrize("kind", [LeaderPrices, Prices])
-@pytest.mark.thorough(unless="segments")
+@pytest.mark.thorough(unless="^Prices-segments$")
 async def test_any_moment_of_the_history_can_be_restored(adapters, kind):
     moments, url = [], f"http://127.0.0.1:{free_ports(1)[0]}"
     async with running(adapters, "n1", kind, url, history_bytes=2**20) as raft, raft.open_session() as session:
@@ -94,6 +94,7 @@ async def test_any_moment_of_the_history_can_be_restored(adapters, kind):
 
 
 @on(*sorted({*DURABLE} - {GENERATED}), without_scaffolds="a rewind needs a machine in memory with the same snapshots")
+@pytest.mark.thorough
 async def test_a_purged_log_needs_a_snapshot_that_it_reaches(adapters):
     url, saved = f"http://127.0.0.1:{free_ports(1)[0]}", {5: "early", 70: "fitting", 90: "late"}
     async with running(adapters, "n1", adapters.machine(), url, history_bytes=50_000) as raft:
@@ -121,6 +122,7 @@ async def test_a_purged_log_needs_a_snapshot_that_it_reaches(adapters):
 
 
 @every_adapter
+@pytest.mark.thorough(keep_one_in=5)
 async def test_the_history_keeps_its_size_across_restarts(adapters):
     for count in (150, 40, 40):
         async with running(adapters, "n1", adapters.machine(), history_bytes=100_000) as raft:

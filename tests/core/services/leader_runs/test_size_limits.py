@@ -96,6 +96,7 @@ async def test_a_correction_stores_nothing_above_the_limit(path, value):
 
 
 @pytest.mark.parametrize("name", ["lines", "tags", "queue"])
+@pytest.mark.thorough(unless="lines")
 async def test_the_largest_corrected_collection_can_be_corrected_again(name):
     items = [f"{number:09}" for number in range(6500)]
     async with running(1, Archive) as (_, raft):

@@ -138,6 +138,7 @@ async def test_a_slow_write_whose_session_has_closed_meanwhile_is_undone():
         assert await everywhere(cluster, "sold") == 1
 
 
+@pytest.mark.thorough
 async def test_a_quick_method_that_turns_slow_blocks_one_leader_only():
     World.loop = asyncio.get_running_loop()
     async with running(machine=Slow) as (cluster, first):
@@ -189,6 +190,7 @@ async def test_a_quick_command_is_not_refused_because_the_process_was_stopped():
         assert World.in_loop[-1]
 
 
+@pytest.mark.thorough
 async def test_timers_of_a_quick_method_need_no_thread_and_a_slow_one_blocks_one_leader_only():
     World.loop = asyncio.get_running_loop()
     async with running(machine=Slow) as (cluster, first):
@@ -208,6 +210,7 @@ async def test_timers_of_a_quick_method_need_no_thread_and_a_slow_one_blocks_one
 
 @pytest.mark.parametrize(("method", "failure"), [("work", "has not finished in time"), ("grow", "MAX_EFFECT_BYTES")])
 @pytest.mark.parametrize("end", ["drop", "mend"])
+@pytest.mark.thorough(unless="mend-work-has not finished in time")
 async def test_a_refused_timer_is_listed_until_it_is_dropped_or_succeeds(method, failure, end):
     World.loop = asyncio.get_running_loop()
     async with running(machine=Slow) as (cluster, leader):
@@ -236,6 +239,7 @@ async def test_the_threads_of_timers_that_never_end_are_bounded(monkeypatch):
         assert [timer.method for timer in await Slow(leader).failed_timers()].count("work") == 3
 
 
+@pytest.mark.thorough
 async def test_a_timer_that_ends_the_process_is_put_off_by_the_third_leader():
     async with running(5, machine=Slow) as (cluster, leader):
         await Slow(leader).plan("crash")
@@ -262,6 +266,7 @@ async def test_only_the_timer_that_ends_the_process_is_put_off_among_many():
         assert (RUNS["crash"], await slow.sold()) == (2, 11)
 
 
+@pytest.mark.thorough
 async def test_a_new_leader_marks_its_timers_in_few_rounds():
     async with running(machine=Slow) as (cluster, leader):
         cluster.hub.latency = 0.045
@@ -271,6 +276,7 @@ async def test_a_new_leader_marks_its_timers_in_few_rounds():
         assert await Slow(leader).sold() == 100
 
 
+@pytest.mark.thorough
 async def test_a_timer_that_goes_on_ending_the_process_waits_longer_each_time():
     async with running(machine=Slow) as (cluster, leader):
         await Slow(leader).plan("crash")

@@ -63,6 +63,7 @@ async def test_edited_methods_and_added_types_replay_the_log_without_an_alarm(tm
 
 
 @pytest.mark.parametrize("config", [Config(), REPLAYING], ids=["snapshot", "log"])
+@pytest.mark.thorough(unless="log")
 async def test_a_restored_backup_runs_under_a_later_release(tmp_path, config):
     machine = "--state-machine", f"import:{__name__}:Edited"
     async with running(tmp_path / "old", Till, config=config) as raft:
@@ -76,6 +77,7 @@ async def test_a_restored_backup_runs_under_a_later_release(tmp_path, config):
         assert await Edited(raft).issued() == [first, "edited"]
 
 
+@pytest.mark.thorough
 async def test_an_effect_that_cannot_be_applied_can_be_skipped(tmp_path, monkeypatch):
     apply = LeaderMachine._apply_batch
 
@@ -100,6 +102,7 @@ async def test_an_effect_that_cannot_be_applied_can_be_skipped(tmp_path, monkeyp
     assert await issue("after") == ["before", "after"]
 
 
+@pytest.mark.thorough
 async def test_an_operator_drops_the_timer_that_has_ended_a_lone_node(tmp_path, monkeypatch):
     allow_crashes(monkeypatch)
     url = f"http://127.0.0.1:{free_ports(1)[0]}"

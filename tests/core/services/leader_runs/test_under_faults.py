@@ -115,6 +115,7 @@ class Clients:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough(unless="^1$")
 async def test_no_write_is_lost_doubled_or_misreported(seed):
     DICE.seed(seed)
     draw = Random(seed)

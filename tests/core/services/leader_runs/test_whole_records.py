@@ -249,6 +249,7 @@ async def run_seed(seed):
 
 
 @pytest.mark.parametrize("seed", [pytest.param(each, marks=[pytest.mark.slow] * (0 < each < 10)) for each in seeds(10)])
+@pytest.mark.thorough(keep_one_in=3)
 async def test_all_views_agree_and_deleted_records_come_back_exactly(seed):
     await run_seed(seed)
 
@@ -272,6 +273,7 @@ PLANTED = {
 
 
 @pytest.mark.parametrize("bug", PLANTED)
+@pytest.mark.thorough(keep_one_in=2)
 async def test_a_planted_bug_is_found(bug, monkeypatch):
     async def search():
         for seed in (0, 5, *range(10, 30)):

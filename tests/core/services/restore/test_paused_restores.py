@@ -27,6 +27,7 @@ async def paused_nodes(cluster):
 
 
 @pytest.mark.parametrize("is_run", [True, False])
+@pytest.mark.slow
 async def test_it_lasts_until_the_restore_or_the_cancel(tmp_path, is_run):
     async with memory_cluster() as cluster:
         file, leader = await backup_and_later_write(cluster, tmp_path), await cluster.leader()
@@ -44,6 +45,7 @@ async def test_it_lasts_until_the_restore_or_the_cancel(tmp_path, is_run):
         await all_have(cluster, b"old" if is_run else b"new")
 
 
+@pytest.mark.slow
 async def test_silence_ends_it_and_the_restore(tmp_path):
     async with memory_cluster() as cluster:
         file, leader = await backup_and_later_write(cluster, tmp_path), await cluster.leader()
@@ -71,6 +73,7 @@ async def test_a_change_of_leader_ends_it_and_the_restore(tmp_path):
         await all_have(cluster, b"later")
 
 
+@pytest.mark.slow
 async def test_it_excludes_the_pause_for_an_edit(tmp_path):
     """The end of either would end both."""
     async with memory_cluster(machine=Office) as cluster:

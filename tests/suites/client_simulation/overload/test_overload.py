@@ -63,7 +63,7 @@ IN_A_RELEASE, OTHERS = split(CASES, IN_EVERY_RUN | {tuple(case.split("/")) for _
 
 
 @pytest.mark.parametrize(("bottleneck", "way", "pattern"), marked(IN_A_RELEASE, IN_EVERY_RUN))
-@pytest.mark.thorough(unless="apply-embedded-tenfold")
+@pytest.mark.thorough
 def test_the_rules_hold(bottleneck, way, pattern):
     assert violations(run(bottleneck, way, pattern)) == {}
 
