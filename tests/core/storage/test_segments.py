@@ -270,7 +270,6 @@ def test_a_spare_that_is_too_small_or_gone_is_made_again(tmp_path):
 
 def test_a_shrink_does_not_take_the_large_spare(log, tmp_path):
     append(log, 0, 100)
-    log._files.prepare(log.manifest.active + 1, log.manifest.active_bytes)
     log.write(LogBatch(purge_upto=log_id(1, 99)))
     log._files.prepare(log.manifest.active + 1, files.SEGMENT_BYTES_MAX)
     log.shrink()
@@ -303,10 +302,12 @@ def test_a_failed_log_keeps_its_lock_until_the_spare_is_filled(log, monkeypatch)
 
 
 @pytest.mark.skipif(os.name == "nt", reason="Windows deletes no open file")
-def test_a_rewrite_takes_the_lock_again_if_its_file_was_deleted(log, tmp_path):
+def test_a_rewrite_takes_the_lock_again_if_its_file_was_deleted(log, tmp_path, monkeypatch):
     append(log, 0, 3)
     log._lock.path.unlink()
+    old_lock, closed = log._lock.descriptor, calls_of(monkeypatch, os, "close")
     log.rewrite()
+    assert (old_lock,) in closed
     with closing(store_in(tmp_path)) as other, pytest.raises(StorageLocked):
         other.open()
     assert log.read(0, 3, 10**6) == entries(1, 0, 3, PAYLOAD)

@@ -2,6 +2,7 @@
 
 A line with ``type: ignore`` is one that each of them must refuse: they report an ignore that is not needed.
 """
+# mypy: disable-error-code="ignore-without-code"
 # pyright: reportUnnecessaryTypeIgnoreComment=true
 
 import asyncio
