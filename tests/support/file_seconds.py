@@ -8,7 +8,8 @@ def pytest_addoption(parser):
 
 
 def pytest_terminal_summary(terminalreporter, config):
-    if (path := config.getoption("--file-seconds")) is None:
+    path = config.getoption("--file-seconds")
+    if path is None or hasattr(config, "workerinput"):  # the main process has the reports of all workers
         return
     seconds = Counter()
     for reports in terminalreporter.stats.values():
