@@ -69,7 +69,9 @@ def described(value, name=""):
         return kind
     if isinstance(value, Enum):
         return described(value.value)
-    if isinstance(value, msgspec.Struct):
+    if kind == "Health":  # programs read its cluster, which is not a field
+        value = {each: getattr(value, each) for each in ("is_ok", "state", "message", "warnings", "cluster")}
+    elif isinstance(value, msgspec.Struct):
         value = msgspec.structs.asdict(value)
     elif dataclasses.is_dataclass(value):
         value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
