@@ -12,6 +12,7 @@ LACKED_BY = {
     "clock_gettime": {WINDOWS},
     "fcntl": {WINDOWS},
     "limits of open files": {WINDOWS},
+    "names with a colon, or a final dot or space": {WINDOWS},
     "owners and modes of files": {WINDOWS},
     "O_NOFOLLOW": {WINDOWS},
     "paths with slashes": {WINDOWS},

@@ -135,7 +135,7 @@ async def test_a_folder_that_exists_is_refused_untouched(source):
     assert tree_of(source) == TREE
 
 
-@pytest.mark.skipif(os.name == "nt", reason="Windows has no such names")
+@pytest.mark.needs("names with a colon, or a final dot or space")
 async def test_names_that_only_windows_refuses_travel_elsewhere(source, tmp_path):
     names = dict.fromkeys(["12:30.log", "dot.", "space "], b"")
     for name in names:

@@ -5,7 +5,6 @@ import itertools
 import os
 import shutil
 import threading
-import time
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -14,6 +13,7 @@ from segment_logs import abandon, files_in, held_in, make_small, store_in, write
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageFull, StorageLocked
 from raftkit_core.storage.interface import LogBatch
+from raftkit_core.storage.lock import is_in_place
 from raftkit_core.storage.segments import files, manifest, records, store
 from raftkit_core.testing.conformance.failing_files import failing_operation
 from raftkit_core.testing.conformance.kit import changed
@@ -290,18 +290,18 @@ def test_a_failed_log_keeps_its_lock_until_the_spare_is_filled(log, monkeypatch)
     """Otherwise the thread could blank a segment that the next owner writes to."""
     append(log, 0, 1)
     log._files.discard_spare(2)
-    filled = []
-    monkeypatch.setattr(files, "Thread", threading.Thread)
-    monkeypatch.setattr(log._files, "_fill_spare", lambda *_: (time.sleep(0.1), filled.append(True)))
+    locked_at_join = []
+    filler = SimpleNamespace(start=lambda: None, join=lambda: locked_at_join.append(is_in_place(log._lock)))
+    monkeypatch.setattr(files, "Thread", lambda **_: filler)
     log._files.prepare(2, 0)
     monkeypatch.setattr(os, "pwrite", raising(OSError(errno.EIO, "Input/output error")))
     with pytest.raises(StorageError):
         log.write(LogBatch(vote=vote(2)))
     log.close()
-    assert filled
+    assert locked_at_join == [True]
 
 
-@pytest.mark.skipif(os.name == "nt", reason="Windows deletes no open file")
+@pytest.mark.needs("moving open files")
 def test_a_rewrite_takes_the_lock_again_if_its_file_was_deleted(log, tmp_path, monkeypatch):
     append(log, 0, 3)
     log._lock.path.unlink()
