@@ -54,9 +54,9 @@ def is_kept(before, after):
     return before == after
 
 
-def broken_calls(before, after, *, is_repeat=False):
+def broken_calls(before, after):
     accepted = {call: outcome for call, outcome in before.items() if "error" not in outcome}
-    assert is_repeat or len(accepted) > len(before) / 4  # a few methods alone may have nothing to work on
+    assert len(accepted) > len(before) / 4
     return {call: (each, after.get(call)) for call, each in accepted.items() if not is_kept(each, after.get(call))}
 
 
@@ -72,9 +72,9 @@ def texts_that_differ(found):
 @pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize("version", [NEWEST])
 def test_accepted_calls_give_equal_results_and_text_is_text(version, old_python, run):
-    def differences(kind, pattern, *, is_repeat=False):
+    def differences(kind, pattern):
         before, after = both_outcomes(old_python, sys.executable, kind, pattern)
-        broken = broken_calls(before, after, is_repeat=is_repeat)
+        broken = broken_calls(before, after)
         unexpected = {call: broken[call] for call in broken if not is_listed("calls", call)}
         return unexpected, after
 
@@ -83,7 +83,7 @@ def test_accepted_calls_give_equal_results_and_text_is_text(version, old_python,
     texts = texts_that_differ(after)
     if names := {re.escape(call.partition("(")[0]) for call in (*broken, *texts)}:
         # The nodes run in real time, so a busy machine can change an outcome. A regression repeats.
-        broken_again, after = differences(kind, rf"^\.?({'|'.join(names)})$", is_repeat=True)
+        broken_again, after = differences(kind, rf"^\.?({'|'.join(names)})$")
         assert {call: broken[call] for call in broken.keys() & broken_again.keys()} == {}
         assert not texts or texts.keys().isdisjoint(texts_that_differ(after)), texts
 
