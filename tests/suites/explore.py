@@ -87,6 +87,7 @@ SEARCHES = [
     classes(100, "declared_types", "edited_programs", "against_plain_python", "copier"),
     classes(40, "leader_programs", "queries_beside_writes", "rows"),
     seeded(("classes", "timers"), 6, "core/replicated/test_migrations_under_faults.py"),
+    seeded(("classes", "timers"), 12, "core/replicated/test_dates_under_faults.py"),
     classes(100, "nested_records"),
     seeded(("fuzz",), 10, "core/network/test_secured_transport.py"),
     classes(8, "indexes_against_a_scan", "indexes_in_batches", "random_edits"),

@@ -39,6 +39,30 @@ def test_a_rehearsal_moves_the_date():
     assert (alarm.rung().result(), alarm.date().result()) == ([0], datetime(2030, 1, 2, tzinfo=UTC))
 
 
+class Moment(datetime):
+    """Like pendulum's, its differences are objects of its own."""
+
+    def __sub__(self, other):
+        return object()
+
+    __rsub__ = __sub__
+
+
+@pytest.mark.parametrize(
+    ("when", "rung"), [(Moment(2030, 1, 2, tzinfo=UTC), [0]), (datetime.max.replace(tzinfo=UTC), [])]
+)
+def test_a_timer_takes_a_subclass_and_the_last_date(when, rung):
+    class Special(Alarm):
+        @command
+        def set_special(self) -> None:
+            self.at(when).ring(datetime(2030, 1, 2, tzinfo=UTC))
+
+    alarm = rehearse(Special, now=datetime(2030, 1, 1, tzinfo=UTC))
+    alarm.set_special()
+    advance(alarm, seconds=100_000)
+    assert alarm.rung().result() == rung
+
+
 def test_dates_need_commands_that_run_on_the_leader():
     class Everywhere(Alarm, run_on="all"):
         pass

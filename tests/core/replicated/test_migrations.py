@@ -6,16 +6,21 @@ import shutil
 from contextlib import aclosing
 from dataclasses import dataclass, field
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 from in_folders import FAST, InFolders
 
+from core.replicated.deploying import forecast, roll
 from raftkit_cli.main import cli
 from raftkit_core import Node, Part, Replicated, command, index, migration, open_raft, query
-from raftkit_core.errors import Compacted, ConfigError, LevelMismatch, Overloaded
+from raftkit_core.errors import CommandRejected, Compacted, ConfigError, LevelMismatch, Overloaded
 from raftkit_core.offline.deploy import check_deploy
 from raftkit_core.offline.reading import read_backup
+from raftkit_core.replicated.leader import trial
 from raftkit_core.replicated.machine import machine_type
+from raftkit_core.replicated.running import migration_pages
+from raftkit_core.replicated.running.migration_pages import PageSize
 from raftkit_core.services.classes import migrations
 from raftkit_core.testing import Simulation, check_upgrade, rehearse
 from raftkit_core.testing.cluster import memory_cluster
@@ -158,8 +163,8 @@ async def test_after_a_failed_trial_the_earlier_release_starts_again(caplog):
 @pytest.mark.parametrize("call", [lambda shop: shop.total(), lambda shop: shop.put(0)], ids=["query", "command"])
 @pytest.mark.thorough(unless="query")
 async def test_a_call_waits_for_a_long_migration_until_its_own_timeout(monkeypatch, call):
-    monkeypatch.setattr(migrations, "PAGE_KEYS", 1)
-    monkeypatch.setattr(migrations, "checkpoint", lambda: asyncio.sleep(0.5))
+    monkeypatch.setattr(migration_pages, "PAGE_KEYS", 1)
+    monkeypatch.setattr(trial, "checkpoint", lambda: asyncio.sleep(0.5))
     async with Simulation(0, 1, machine=Euros) as cluster:
         await Euros(cluster).put(20)
         await cluster.restart("n1", machine=Cents)
@@ -195,9 +200,9 @@ async def test_backups_and_the_change_feed_never_show_an_earlier_form(tmp_path, 
         await read_backup(whole, Cents)
     for backup, verdict in (whole, "one_way"), (unfit, "refused"):
         machine = machine_type(Cents)()
-        forecast = await check_deploy(backup, machine, machine.declared_values())
-        assert forecast.verdict == verdict
-    assert "a negative price" in forecast.reason
+        found = await check_deploy(backup, machine, machine.declared_values())
+        assert found.verdict == verdict
+    assert "for the key 0: ValueError: a negative price" in found.reason
 
 
 @pytest.mark.slow
@@ -208,7 +213,7 @@ async def test_a_rewind_to_any_moment_of_a_migration_ends_in_the_same_state(tmp_
         done = await asyncio.to_thread(CliRunner().invoke, cli, words)
         assert done.exit_code == 0, done.stderr
 
-    monkeypatch.setattr(migrations, "PAGE_KEYS", 2)
+    monkeypatch.setattr(migration_pages, "PAGE_KEYS", 2)
     async with InFolders(tmp_path, 1, settings=FAST | {"history_bytes": 2**20}, state_machine=Euros) as cluster:
         await cluster.start_all()
         raft = await cluster.initialize()
@@ -272,8 +277,8 @@ async def test_each_key_is_migrated_once_across_fetches_and_undone_pages(monkeyp
             return self.seen
 
     calls_of = {}
-    monkeypatch.setattr(migrations, "PAGE_KEYS", 4)
-    monkeypatch.setattr("raftkit_core.replicated.migrations.PAGES_AHEAD", 3)
+    monkeypatch.setattr(migration_pages, "PAGE_KEYS", 4)
+    monkeypatch.setattr(migration_pages, "PAGES_AHEAD", 3)
     async with Simulation(0, 1, machine=Euros) as cluster:
         await Euros(cluster).put(40)
         await cluster.restart("n1", machine=Sparse)
@@ -302,3 +307,141 @@ def test_a_page_gets_its_own_copies_of_keys_that_can_change():
 
     with pytest.raises(AssertionError, match=r"annotate\(\),.* has failed"):
         check_upgrade(Earlier, Later, lambda old: old.fill())
+
+
+@dataclass
+class Price:
+    amount: int
+
+
+def test_a_migration_may_change_records_that_msgspec_has_handed_out():
+    class Earlier(Replicated, name="prices/1"):
+        prices: dict[str, Price]
+
+        @command
+        def fill(self) -> None:
+            self.prices["bolt"] = Price(3)
+
+    class Later(Earlier):
+        @migration(1)
+        def to_cents(self) -> None:
+            msgspec.convert(self.prices, dict[str, Price])["bolt"].amount = 300
+
+    assert machine_type(Later).schema.commands["_migrate_1_to_cents"].reads_directly
+
+
+# --- failures ---------------------------------------------------------------------------------------------------------
+
+
+class Notes(Replicated, name="notes/1"):
+    notes: dict[str, str]
+
+    @command
+    def fill(self, count: int, text: str = "1") -> None:
+        self.notes.update({f"user {len(self.notes) + number}": text for number in range(count)})
+
+    @query
+    def size(self) -> int:
+        return len(self.notes)
+
+
+class Numbers(Notes):
+    @migration(1, each="notes")
+    def normalise(self, user: str) -> None:
+        if self.notes[user].startswith("refused"):
+            raise CommandRejected(self.notes[user])
+        self.notes[user] = str(float(self.notes[user]))
+
+
+def with_one_bad_note(notes):
+    notes.fill(5)
+    notes.fill(1, "account 5550123")
+    notes.fill(5)
+
+
+def test_check_upgrade_names_the_key_of_a_failure():
+    with pytest.raises(AssertionError, match="at position 5 has failed for the key 'user 5': ValueError"):
+        check_upgrade(Notes, Numbers, with_one_bad_note)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("text", ["account 5550123", pytest.param("refused 5550123", marks=pytest.mark.slow)])
+async def test_only_the_leaders_log_has_the_key_and_the_value_of_a_failure(text, caplog):
+    async with Simulation(0, 3, machine=Notes) as cluster:
+        for count, each in (200, "1"), (1, text), (99, "1"):
+            await Notes(cluster).fill(count, each)
+        for node in cluster.ids:
+            await cluster.restart(node, machine=Numbers)
+        await cluster.run_for(6)
+        shown = [(await cluster.raft("n1").admin.health()).message]
+        for node in cluster.ids:
+            with pytest.raises(Overloaded) as refused:
+                await Numbers(cluster.raft(node)).size()
+            shown += [str(refused.value), repr(await cluster.raft(node).status())]
+    assert [each for each in shown if "has failed" not in each or "5550123" in each or "user 200" in each] == []
+    assert "has failed for the key 'user 200'" in caplog.text
+    assert "5550123" in caplog.text
+
+
+@pytest.mark.virtual_time
+@pytest.mark.slow
+async def test_check_deploy_has_the_leaders_limit_on_size(tmp_path):
+    class Padded(Notes):
+        @migration(1)
+        def pad(self) -> None:
+            for user in self.notes:
+                self.notes[user] = "x" * 2**20
+
+    class PaddedInPages(Notes):
+        @migration(1, each="notes")
+        def pad(self, user: str) -> None:
+            self.notes[user] = "x" * 2**20
+
+    async with memory_cluster(1, machine=Notes) as cluster:
+        raft = await cluster.leader()
+        await Notes(raft).fill(20)
+        refused = await forecast(raft, Padded, tmp_path)
+        assert (refused.verdict, refused.reason.endswith("so give it each=")) == ("refused", True)
+        assert (await forecast(raft, PaddedInPages, tmp_path)).verdict == "one_way"
+
+
+# --- pages and timers -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("link_seconds", "key_seconds", "keys"), [(0, 0, 1000), (0.4, 0.000_01, 1000), (0, 0.002, 250), (0.3, 0.002, 250)]
+)
+def test_pages_grow_while_their_keys_are_quick(link_seconds, key_seconds, keys):
+    size = PageSize(machine_type(Numbers).schema.migrations["_migrate_1_normalise"], command_seconds=1.0)
+    assert size.keys == 125
+    for _ in range(10):
+        size.note_success(link_seconds + size.keys * key_seconds)
+    assert size.keys == keys
+
+
+@pytest.mark.virtual_time
+@pytest.mark.slow
+async def test_timers_fire_under_the_leader_of_a_migration_after_a_restore_of_an_earlier_backup(tmp_path):
+    class Bell(Notes):
+        @command
+        def plan(self, seconds: float) -> None:
+            self.after(seconds=seconds).fill(1)
+
+    class Migrated(Bell):
+        @migration(1)
+        def nothing(self) -> None: ...
+
+    async with memory_cluster(3, machine=Bell) as cluster:
+        await Bell(await cluster.leader()).plan(10**6)  # so that the cluster time goes on
+        await (await cluster.leader()).admin.backup(tmp_path / "before")
+        await asyncio.sleep(60)
+        await roll(cluster, Migrated)
+        first = await cluster.leader()
+        await Migrated(first, timeout=30).size()
+        second = next(each for each in cluster.rafts.values() if each is not first)
+        await first.admin.transfer_leader(second.id)
+        await second.admin.restore(tmp_path / "before")
+        await Migrated(second, timeout=30).size()
+        await second.admin.transfer_leader(first.id)
+        await Migrated(first).plan(0.1)
+        assert await Migrated(first).size().until(timeout=5) == 1

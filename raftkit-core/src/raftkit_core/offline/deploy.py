@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from raftkit_core.errors import BadCommand, CommandRejected, LevelMismatch, LevelTooLow
+from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.offline.seed import inspect, pieces
 from raftkit_core.replicated.editing.derived_fields import stale_fields
 from raftkit_core.replicated.editing.layouts import Layout, layout_of
@@ -17,8 +17,9 @@ from raftkit_core.replicated.encoding.snapshot_frames import read_frames
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
 from raftkit_core.replicated.indexing.upkeep import Indexes
 from raftkit_core.replicated.leader.machine import LeaderMachine
-from raftkit_core.replicated.migrations import PAGE_KEYS
+from raftkit_core.replicated.leader.trial import try_alone
 from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.replicated.running.migration_state import MigrationFailed
 from raftkit_core.replicated.running.snapshots import HEADER_FRAME, Header
 from raftkit_core.replicated.running.state import State
 from raftkit_core.runtime.snapshots import adopt_levels
@@ -177,7 +178,7 @@ class _Check:
                 hint = "keep the way in which records are built; if the running release fails too, see raftkit status"
                 raise LevelMismatch("this code restores another state than the backup has", hint=hint)
             await self._read_records()
-            self._try_migrations()
+            await self._try_migrations()
             self._note_indexes()
         except LevelMismatch as error:
             self._conclude("refused", error.message, error.hint)
@@ -186,26 +187,20 @@ class _Check:
             counts = Counter(_unfit_timers(machine))
             self.found.timers = [f"{count} for {method}(): {why}" for (method, why), count in counts.most_common(20)]
 
-    def _try_migrations(self) -> None:
-        """Raises: LevelMismatch."""
+    async def _try_migrations(self) -> None:
+        """Run the leader's trial, and then migrate the data for the later checks. Raises: LevelMismatch."""
         machine = self._machine
-        if machine.pending_migration is None:
-            if machine.missing_migration():
+        migrations = machine.migrations
+        if migrations.pending is None or not isinstance(machine, LeaderMachine):
+            if migrations.missing is not None:
                 self.found.notes.append("The migrations were not tried, because every node still runs the commands.")
             return
-
-        def apply(name: str, body: bytes) -> CommandRejected | None:
-            try:
-                machine.apply(machine.codec.decode_command(body))
-            except CommandRejected as refusal:
-                return refusal
-            return None
-
-        first = machine.migration_name()
+        first = migrations.describe()
         try:
-            machine.migrate_alone(PAGE_KEYS, apply)
-        except CommandRejected as error:
-            raise LevelMismatch(error.message, hint="fix the migration, or correct the data first") from error
+            await try_alone(machine)
+            migrations.run_alone(machine.apply)
+        except MigrationFailed as error:
+            raise LevelMismatch(str(error), hint="fix the migration, or correct the data first") from error
         self.found.notes.append(f"From {first} on, the migrations succeed on this data. Calls wait while they run.")
 
     def _note_indexes(self) -> None:

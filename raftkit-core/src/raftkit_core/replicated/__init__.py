@@ -3,11 +3,11 @@
 This folder has what users declare and call:
 
 - ``base`` is the class ``Replicated`` with its options; ``parts`` lets one class hold another.
-- ``methods`` has ``@command`` and ``@query``, and ``procedures`` has ``@procedure``.
+- ``methods`` has ``@command``, ``@query`` and ``@migration``, and ``procedures`` has ``@procedure``.
 - ``schema`` reads a class when it is defined, and ``attributes`` has its descriptors.
   ``deferred_annotations`` evaluates its annotations; ``declarations`` and ``lost_types`` reject what cannot be
   replicated.
-- ``indexes`` declares indexes on dicts, and reads them.
+- ``indexes`` declares indexes on dicts, and reads them. ``migrations`` checks the declared migrations, and names them.
 - ``context`` is what a method can use on ``self``: the time, new ids, and the scheduling of timers.
 - ``calls`` is the caller's side: awaiting a call, and watching a query. ``wrong_types`` explains a wrong argument, and
   ``awaited`` is the async form of a blocking connection.

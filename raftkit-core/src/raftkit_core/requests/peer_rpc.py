@@ -114,6 +114,8 @@ class PeerService:
         self.on_announcement: Callable[[Announcement], Awaitable[AnnounceResponse]]
         self.on_read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]]
         self.on_forward: Callable[[ForwardRequest], Awaitable[ForwardResponse]]
+        self.check_forward: Callable[[ForwardRequest, NodeId], None] | None = None
+        """Raises if this node does not take such a request from that member."""
         self._receiving: _Reception | None = None
         self._is_finding_offset = False
         """Whether this node is looking up how many bytes it already has of a snapshot that a leader is about to
@@ -441,6 +443,8 @@ class PeerService:
 
     def forward(self, request: ForwardRequest, peer: PeerIdentity) -> Awaitable[ForwardResponse]:
         self._check_sender(LeaderId(0, peer.node_id), peer)
+        if self.check_forward is not None:
+            self.check_forward(request, peer.node_id)
         return self.on_forward(request)
 
     # --- snapshots --------------------------------------------------------------------------------------------------

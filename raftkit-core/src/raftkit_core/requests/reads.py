@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
+from raftkit_core.client.migration_gate import MigrationGate
 from raftkit_core.config import ReadPolicy
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import (
@@ -141,6 +142,9 @@ class LinearizableReads:
         self._queue = QueryQueue(core)
         self._queries: ClassQueries | None = None
         self._watched: SharedWatches | None = None
+        self.gate: MigrationGate | None = None
+        """Holds the queries and commands of a class that runs on the leader, whose services set this and the next."""
+        self.wait_for_date: Callable[[float], Awaitable[None]] | None = None
 
     def use_class(self, queries: ClassQueries, watched: SharedWatches) -> None:
         """Leave the queries of a replicated class to its services."""
@@ -270,6 +274,8 @@ class LinearizableReads:
         machine = self._core.worker.machine
         core.check_running()
         deadline = self._loop.time() + timeout
+        if self.gate is not None and self.gate.holds(fn_or_query):
+            timeout = await self.gate.wait(fn_or_query, timeout)
         if policy is not ReadPolicy.STALE:
             await self.confirm(policy, min(timeout, query_caller.get().confirm_seconds))
         is_function = callable(fn_or_query)
@@ -300,9 +306,12 @@ class LinearizableReads:
         return found
 
     async def refresh_time(self, policy: ReadPolicy, timeout: float, deadline: float) -> None:
-        """Make the applied cluster time current, for a query that reads it. Raises: as :meth:`confirm`."""
+        """Make the applied cluster time and the date current, for a query that reads them. Raises: as
+        :meth:`confirm`."""
         left = min(deadline - self._loop.time(), timeout, query_caller.get().confirm_seconds)
         await self.confirm(policy, max(left, 0.001), with_time=True)
+        if self.wait_for_date is not None:
+            await self.wait_for_date(min(deadline - self._loop.time(), timeout))
 
     async def confirm(self, policy: ReadPolicy, timeout: float, *, with_time: bool = False) -> None:
         """Return once a local read is linearizable, on any node. With ``with_time``, the applied cluster time is then

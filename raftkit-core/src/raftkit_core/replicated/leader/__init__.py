@@ -7,6 +7,7 @@
 - ``paths`` looks up and corrects single values, and ``index_look_up`` finds records by a secondary index.
 - ``corrections`` computes the record that a correction leaves.
 - ``index_edits`` finds what an effect does to the dicts that have indexes.
+- ``trial`` tries the pending migrations on a copy, and runs them in pages.
 - ``machine`` is the state machine that uses them.
 
 It may import ``running`` and all that ``running`` may import.

@@ -18,6 +18,7 @@ import msgspec
 from raftkit_core.errors import NotFound, RequestTooLarge
 from raftkit_core.replicated.encoding.json_form import decoded, key_text, shown
 from raftkit_core.replicated.leader.paths import look_up
+from raftkit_core.replicated.migrations import title_of
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State
 from raftkit_core.types.data import PageRequest, StatePage, Summary
@@ -40,7 +41,7 @@ def summaries_of(machine: ReplicatedMachine, state: State) -> list[Summary]:
     found: list[Summary] = []
     parts: set[str] = set()
     for name, value in list(dict.items(state.root)):
-        if name in machine.schema.migrations.values():
+        if title_of(name) is not None:
             continue
         part = name.rpartition(".")[0]
         if not _is_of_recipe(machine, name):

@@ -4,6 +4,7 @@
 - ``monitor`` counts and times the runs of each method, and logs their failures.
 - ``state`` makes each call a transaction, which is committed or rolled back. It warns about large values.
 - ``inner_calls`` has what a method gets from another, and ``statements`` tells whether it drops that.
+- ``migration_state`` knows how far the migrations have come, and ``migration_pages`` runs one page.
 - ``frozen`` gives a query in a thread the state of one moment.
 - ``legacy`` replaces ``state`` for the logs of releases up to 0.1.13, and must keep their bugs.
 - ``codec`` encodes and decodes calls, and refuses unknown arguments.

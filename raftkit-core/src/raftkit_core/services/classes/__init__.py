@@ -8,6 +8,8 @@
 - ``watched_queries`` runs a watched query again when something that it has read has changed.
 - ``data`` serves exports, the change feed and corrections.
 - ``edits`` prepares nodes for an edit of the class.
+- ``migrations`` runs those of the class, and ``node_gate`` holds the program's calls until then.
+- ``dates`` agrees ``self.now`` with the other voters.
 - ``timers`` proposes the commands that are due.
 - ``leader_runs/`` decides when the leader runs the commands.
 
