@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import textwrap
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -124,6 +125,35 @@ def test_a_shipped_program_grows_hides_a_killed_leader_replaces_a_machine_and_sa
         counts = [count for machine in network.names for count in site.counts(machine)]
     assert len(set(counts)) == len(counts)
     assert max(counts) - len(counts) <= 4, "only a killed program may have added a bolt without saying so"
+
+
+def test_a_shipped_program_outlives_a_deploy_with_a_migration(tmp_path):
+    if reason := containers.why_not():
+        pytest.skip(reason)
+    (added,) = re.findall(r"(?ms)^```py\n(.*?)^```", section("guides/ship.md", "An upgrade with a migration"))
+    inventory = saved_files()["inventory.py"].replace("import Replicated,", "import migration, Replicated,")
+    release = {
+        "inventory.py": f"{inventory}\n{textwrap.indent(added, '    ')}",
+        "service.py": saved_files()["service.py"].replace('"bolt"', '"BOLT"'),
+    }
+    with Namespaces(NODES, drops=False) as network, ExitStack() as stack:
+        site = Embedded(network, tmp_path, stack)
+        for name in NODES:
+            site.start(name)
+        site.count_on()
+        for name in NODES:
+            site.running[name].terminate()
+            site.running.pop(name).wait()
+            for file, text in release.items():
+                (tmp_path / name / file).write_text(text)
+            site.start(name)
+            if name != NODES[-1]:
+                until(lambda name=name: "not_applied: migration 1, use_capitals(), is pending" in site.log(name))
+                seen = len(site.counts(NODES[-1]))
+                until(lambda seen=seen: len(site.counts(NODES[-1])) > seen, "a bolt on n3")
+        site.count_on()
+        counts = [count for machine in NODES for count in site.counts(machine)]
+    assert len(set(counts)) == len(counts)
 
 
 def test_the_containers_of_the_compose_file_form_a_cluster(tmp_path):

@@ -156,3 +156,21 @@ def test_after_the_types_the_methods_can_be_rolled_back(operator: Operator, tmp_
     assert {pod["spec"]["containers"][0]["image"] for pod in operator.kubelet.plane.pods().values()} == {"shop:types"}
     operator.type("rk call order item=bolt; rk health")
     assert json.loads(operator.type("rk state get orders bolt")) == {"count": 2, "note": "urgent"}
+
+
+def test_a_release_with_a_migration_is_rolled_out(operator: Operator, tmp_path: Path) -> None:
+    page = (DOCS / "guides/migrations.md").read_text()
+    source = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0]
+    for image, name in (("raftkit", "Release1"), ("shop:cents", "Release2")):
+        folder = operator.kubelet.images[image] = tmp_path / name
+        folder.mkdir()
+        (folder / "shop.py").write_text(f"{source}\nShop = {name}\n")
+    manifest = operator.folder / "kubernetes.yaml"
+    manifest.write_text(re.sub(r"( +- )run\n", r"\g<0>\1--state-machine=import:shop:Shop\n", manifest.read_text()))
+    operator.follow("Three nodes on Kubernetes")
+    operator.type("rk call set_price item=bolt euros=2.5")
+
+    operator.type("kubectl set image statefulset/raftkit raftkit=shop:cents; sh kubernetes-update.sh")
+
+    assert sorted(operator.kubelet.stopped) == sorted((name, 2) for name in PODS)
+    assert json.loads(operator.type("rk call price item=bolt")) == 250
