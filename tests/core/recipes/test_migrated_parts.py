@@ -248,3 +248,19 @@ async def test_values_that_are_changed_in_place_are_migrated_once_although_the_l
         assert await Later(cluster, timeout=30).amounts() == [300] * 1200
         await cluster.settle()
         cluster.check_states()
+
+
+@pytest.mark.parametrize("method", [lambda self, job, factor=100: job, lambda self, job, *, factor: job])
+def test_a_second_parameter_that_is_not_for_the_value_is_refused(method):
+    with pytest.raises(ConfigError, match="cannot be a migration"):
+        upgraded("jobs", method, lambda app: None)
+
+
+def test_a_key_that_its_migration_renews_keeps_the_new_time():
+    def renew(self, key, count):
+        self.hits.renew(key, 10).result()
+        return count
+
+    app = upgraded("hits", renew, lambda app: app.hits.increment("home", 3, ttl=1000).result())
+    advance(app, seconds=20)
+    assert app.hits.size().result() == 0

@@ -202,8 +202,8 @@ async def test_health_names_an_upgraded_machine_and_both_ways_on():
         health = await cluster.raft(first).admin.health()
         assert health.is_ok
         assert (
-            f"{first} waits, because migration 1, to_cents(), is pending: upgrade the other nodes, or install the"
-            " earlier release there" in health.warnings
+            f"{first} waits, because migration 1, to_cents(), is pending: upgrade the other nodes, or give it the"
+            " earlier release" in health.warnings
         )
         await deploy(cluster, Euros, first)
         assert await Euros(cluster.raft(first)).price("bolt") == 2
@@ -234,3 +234,35 @@ async def test_a_node_that_is_only_behind_asks_for_no_other_release():
 
         cluster.disk(behind).hung = False
         assert await Cents(raft, timeout=30).price("bolt") == 200
+
+
+@pytest.mark.slow
+async def test_waiting_calls_end_together_when_their_node_stops():
+    async with Simulation(0, 3, machine=Euros) as cluster:
+        await Euros(cluster).set_price("bolt", 2)
+        first, *_ = await leader_last(cluster)
+        await deploy(cluster, Cents, first)
+        raft = cluster.raft(first)
+        calls = [asyncio.create_task(Cents(raft, timeout=60).price("bolt")) for _ in range(200)]
+        await cluster.run_for(0.1)
+        await raft.shutdown()
+        await cluster.run_for(0.1)
+        assert all(isinstance(each.exception(), RaftError) for each in calls)
+
+
+@pytest.mark.slow
+async def test_a_page_that_fails_after_the_trial_names_its_key(caplog):
+    runs = []
+
+    class Flaky(Euros):
+        @migration(1, each="prices")
+        def to_cents(self, item: str) -> None:
+            runs.append(item)
+            if runs.count("nut") > 1 and item == "nut":
+                raise ValueError("only the trial succeeds")
+
+    async with Simulation(0, 1, machine=Euros) as cluster:
+        await Euros(cluster).set_price("bolt", 2)
+        await Euros(cluster).set_price("nut", 1)
+        await deploy(cluster, Flaky, "n1")
+    assert "has failed for the key 'nut'" in caplog.text

@@ -244,6 +244,19 @@ async def test_beside_voters_that_give_no_reading_a_node_follows_its_own_clock(r
 
 
 @pytest.mark.slow
+async def test_a_wrong_clock_that_is_upgraded_first_does_not_spread(readings):
+    async with Simulation(0, 3, machine=Trials) as cluster:
+        wrong, right, _ = await leader_last(cluster)
+        readings.errors = dict.fromkeys(cluster.ids, BadRequest)
+        cluster.clock_of(wrong).set_wall(YEAR)
+        for node in wrong, right:
+            del readings.errors[node]
+            await cluster.restart(node)
+            await cluster.run_for(5)
+        assert await Trials(cluster.raft(right)).date() == date_of(cluster, right)
+
+
+@pytest.mark.slow
 async def test_only_a_node_with_a_wrong_clock_reads_often(readings):
     async with Simulation(0, 3, machine=Trials) as cluster:
         await cluster.run_for(5)

@@ -8,9 +8,10 @@ import pytest
 from euros_and_cents import Cents, Euros
 from guarded_nodes import Tokens, guarded_node
 from in_folders import FAST, InFolders
+from waiting import eventually
 
 from raftkit_core import Security
-from raftkit_core.errors import Overloaded
+from raftkit_core.errors import Overloaded, QuorumNotEnough, RaftError
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client, SyncClient
 
@@ -94,3 +95,15 @@ async def test_a_token_of_few_rights_learns_whether_the_migration_has_run(releas
         else:
             with pytest.raises(Overloaded, match=UNFINISHED):
                 await Cents(client).price("bolt")
+
+
+@pytest.mark.slow
+@pytest.mark.real_io
+async def test_a_client_with_a_short_timeout_learns_that_there_is_no_leader_and_then_of_the_migration(tmp_path):
+    urls = free_urls(1)
+    async with InFolders(tmp_path, 1, urls=urls, settings=FAST, state_machine=Cents) as cluster, Client(urls) as client:
+        await cluster.start_all()
+        with pytest.raises(QuorumNotEnough, match="n1 knows no leader"):
+            await Cents(client, timeout=1).all_prices()
+        await Cents(await cluster.initialize(), timeout=60).set_price("bolt", 200)
+        assert await eventually(lambda: Cents(client, timeout=0.2).price("bolt"), ignoring=(RaftError,)) == 200

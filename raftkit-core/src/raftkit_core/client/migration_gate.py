@@ -8,7 +8,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 
-from raftkit_core.errors import Overloaded, RaftError
+from raftkit_core.errors import Overloaded, QuorumNotEnough, RaftError
 
 RESERVED_SECONDS = 0.25
 """The end of a timeout, at most a quarter, is kept for the call itself. If it were sent later, its outcome would be
@@ -61,9 +61,14 @@ class MigrationGate(ABC):
         return max(deadline - now(), 0.001)
 
 
+def has_no_leader(node: str, title: str) -> QuorumNotEnough:
+    message = f"{node} knows no leader, and its data lacks {title.removesuffix(',')}; nothing was done"
+    return QuorumNotEnough(message, hint="start the missing nodes, or look at: raftkit status")
+
+
 def deploy_is_unfinished(title: str) -> Overloaded:
     return Overloaded(
         f"{title} is pending until all nodes have this release; nothing was done",
-        hint="upgrade the other nodes, or install the earlier release here; raftkit health says more",
+        hint="if some lack it, upgrade them, or install the earlier release here; raftkit health says more",
         reason="migration",
     )

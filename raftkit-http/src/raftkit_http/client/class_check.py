@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any
 
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.client.migration_gate import Awaited, MigrationGate, deploy_is_unfinished
+from raftkit_core.client.migration_gate import Awaited, MigrationGate, deploy_is_unfinished, has_no_leader
 from raftkit_core.errors import Overloaded, RaftError, RPCTimeout
 from raftkit_http.client.endpoints import Endpoints
 
@@ -26,6 +27,7 @@ class ClassCheck(MigrationGate):
         """All that nodes have named in ``NodeStatus.migrated``; None if none has had that field."""
         self._status: NodeStatus | None = None
         """The last response."""
+        self._asked_at = -inf
 
     def is_needed(self, request: object) -> bool:
         """Whether ``request``, which is any command or query, needs :meth:`check`. Any thread may call this."""
@@ -65,6 +67,7 @@ class ClassCheck(MigrationGate):
         return max(deadline - now(), 0.001)
 
     async def _ask(self, timeout: float) -> None:
+        self._asked_at = asyncio.get_running_loop().time()
         status = self._status = await self._ask_status(timeout)
         self._machine = status.state_machine
         if status.migrated is not None:
@@ -75,10 +78,12 @@ class ClassCheck(MigrationGate):
         return None if migrated is None else next((each for each in awaited if each not in migrated), None)
 
     async def _look_again(self, seconds_left: float) -> None:
+        """The pause counts from the last request, or calls with a shorter timeout would never ask again."""
+        pause_seconds = max(self._asked_at + STATUS_POLL_SECONDS - asyncio.get_running_loop().time(), 0)
+        await asyncio.sleep(pause_seconds)
         if self._status_of_leader() is None and (asked := self._endpoints.last_answered) is not None:
             self._endpoints.failed(asked)  # it may only be behind, so ask another node
-        await asyncio.sleep(STATUS_POLL_SECONDS)
-        await self._ask(max(seconds_left - STATUS_POLL_SECONDS, 0.001))
+        await self._ask(max(seconds_left - pause_seconds, 0.001))
 
     def _status_of_leader(self) -> NodeStatus | None:
         status = self._status
@@ -87,4 +92,6 @@ class ClassCheck(MigrationGate):
     def _refusal(self, progress: str, title: str) -> RaftError:
         if (leader := self._status_of_leader()) is not None and leader.migration is not None:
             return Overloaded(f"nothing was done, because {leader.migration}", reason="migration")
+        if (status := self._status) is not None and status.leader is None:
+            return has_no_leader(status.id, title)
         return deploy_is_unfinished(title)

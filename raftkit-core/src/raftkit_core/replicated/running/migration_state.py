@@ -33,10 +33,13 @@ class _Machine(Protocol):
 
 
 class MigrationState:
-    """The migrations of ``machine``. Each copy of a machine has its own."""
+    """The migrations of ``machine``. Each copy of a machine has its own, and knows those of the ``original``."""
 
-    def __init__(self, machine: _Machine) -> None:
+    def __init__(self, machine: _Machine, original: MigrationState | None = None) -> None:
         self._machine = machine
+        self._original = original
+        self._first_key: str | None = None
+        """That of the last page, which may have run on a copy."""
         self.is_on_trial = False
         """On the leader, whether the migrations are running on a copy."""
         self.reset()
@@ -117,7 +120,7 @@ class MigrationState:
     def failed(self, cause: CommandRejected | str) -> MigrationFailed:
         """The error for the page that has just failed, with its refusal or with a reason that quotes no data."""
         start = f"{self.describe()} has failed"
-        key = self._pages.first_key if self.missing is not None else None
+        key = self._first_key if self.missing is not None else None
         where = "" if key is None else f" for the key {key}"
         if isinstance(cause, str):
             return MigrationFailed(f"{start}{where}: {cause}", f"{start}: {cause}")
@@ -140,7 +143,10 @@ class MigrationState:
         if state.indexes is not None:
             state.indexes.may_refuse = False  # they belong to the latest release; see check_indexes
         start = state.get(migration.progress)
-        state.set(migration.progress, self._pages.run(migration, instance, method, start, limit))
+        try:
+            state.set(migration.progress, self._pages.run(migration, instance, method, start, limit))
+        finally:
+            self._first_key = (self._original or self)._first_key = self._pages.first_key
 
     def run_alone(self, apply: Callable[[MethodCall], object], most_keys: int | None = None) -> None:
         """Run the pending migrations on a machine that belongs to no node. ``apply`` runs a command, and raises its

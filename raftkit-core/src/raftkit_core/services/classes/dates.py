@@ -239,7 +239,8 @@ class Dates:
         return None
 
     def _median(self, answers: Mapping[NodeId, _Offsets]) -> float:
-        if all(each.clock is None for each in answers.values()):
+        # Beside raftkit 0.1.25 there may be no date so far, and a tie would let a follower's wrong clock spread.
+        if not answers or any(each.clock is None for each in answers.values()):
             return self._own_offset()
         offsets = list(self._clocks(answers).values())
         so_far = self._agreed

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from raftkit_core.client.migration_gate import Awaited, MigrationGate, deploy_is_unfinished
-from raftkit_core.errors import Overloaded, QuorumNotEnough, RaftError
+from raftkit_core.client.migration_gate import Awaited, MigrationGate, deploy_is_unfinished, has_no_leader
+from raftkit_core.errors import Overloaded, RaftError
 from raftkit_core.replicated.running.migration_state import MigrationState
 from raftkit_core.runtime.overload import EMBEDDED, current_caller
 from raftkit_core.runtime.views import QueueView
@@ -21,14 +21,22 @@ class NodeGate(MigrationGate):
         """A call in JSON never waits, although this node's class has decoded it: its caller's release is unknown."""
         return super().holds(request) and current_caller.get() is EMBEDDED
 
+    async def wait(self, request: object, timeout: float) -> float:
+        try:
+            return await super().wait(request, timeout)
+        except Overloaded:
+            if self._migrations.failure is not None:  # or a caller that retries at once would block the event loop
+                await asyncio.sleep(min(GATE_POLL_SECONDS, timeout / 4))
+            raise
+
     def _first_lacking(self, awaited: Awaited) -> str | None:
         return self._migrations.first_lacking(awaited)
 
     async def _look_again(self, seconds_left: float) -> None:
-        await asyncio.sleep(GATE_POLL_SECONDS)
         self._core.check_running()
         if self._migrations.failure is not None and self._migrations.pending is not None:
             raise self._migrations.refusal()
+        await asyncio.sleep(GATE_POLL_SECONDS)
 
     def _refusal(self, progress: str, title: str) -> RaftError:
         core = self._core
@@ -37,8 +45,7 @@ class NodeGate(MigrationGate):
         if not engine.effective.configs:
             return core.contact.no_cluster()
         if engine.known_leader is None:
-            message = f"{own} knows no leader, and its data lacks {title.removesuffix(',')}; nothing was done"
-            return QuorumNotEnough(message, hint="start the missing nodes, or look at: raftkit status")
+            return has_no_leader(own, title)
         if core.contact.catch_up.is_behind(core.clock.monotonic()):
             message = f"{own} is catching up, and its data lacks {title.removesuffix(',')}; nothing was done"
             return Overloaded(message, hint="try again later, or ask another node", reason="migration")
