@@ -202,6 +202,7 @@ async def test_backups_and_the_change_feed_never_show_an_earlier_form(tmp_path, 
         machine = machine_type(Cents)()
         found = await check_deploy(backup, machine, machine.declared_values())
         assert found.verdict == verdict
+        assert "only adds the types" not in found.way
     assert "for the key 0: ValueError: a negative price" in found.reason
 
 

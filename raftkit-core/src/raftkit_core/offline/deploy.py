@@ -195,13 +195,14 @@ class _Check:
             if migrations.missing is not None:
                 self.found.notes.append("The migrations were not tried, because every node still runs the commands.")
             return
-        first = migrations.describe()
         try:
             await try_alone(machine)
             migrations.run_alone(machine.apply)
         except MigrationFailed as error:
             raise LevelMismatch(str(error), hint="fix the migration, or correct the data first") from error
-        self.found.notes.append(f"From {first} on, the migrations succeed on this data. Calls wait while they run.")
+        self.found.notes.append("The pending migrations succeed on this data. Calls wait while they run.")
+        if self.found.way == _TYPES_FIRST:  # the earlier methods would write values that are never converted
+            self.found.way = "deploy the migrations together with the methods that expect them"
 
     def _note_indexes(self) -> None:
         state = self._machine._state
