@@ -341,7 +341,8 @@ async def test_a_stop_during_an_outage_uses_no_attempt_of_a_job_that_has_not_run
         await worked(App(leader), handler, 5, grace=1)
         cluster.hub.heal()
         await asyncio.sleep(60)
-        assert await jobs.dead_letters() == []
+        # "a" has run. Its acknowledgement is not committed, and survives only if the same leader returns.
+        assert "b" not in [letter.item for letter in await jobs.dead_letters()]
         assert (await jobs.try_take()).item == "b"
 
 
