@@ -38,7 +38,7 @@ TOLERANCE_SECONDS = 2.0
 JUMP_SECONDS = 1.0
 """A trusted clock that has left the date by more needs a new round."""
 STEP_SECONDS = 0.5
-"""A smaller change of the median is ignored, and a clock must come this much closer to be trusted again. Otherwise the
+"""A smaller change of the median is ignored, and a clock must come this much closer to become trusted. Otherwise the
 error of each reading would make the date step back and forth."""
 ROUND_SECONDS = 10.0
 CHECK_SECONDS = 1.0
@@ -176,13 +176,13 @@ class Dates:
         asked = {self._begin_reading(node): node for node in others}
         answers: dict[NodeId, _Offsets] = {}
         while asked:
-            done, _ = await asyncio.wait(asked, timeout=self._poll_seconds, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(asked, timeout=self._poll_seconds, return_when=asyncio.FIRST_COMPLETED)
             self._follow_voters()
             # A clock that stands still has not jumped, or it would end every round that waits for a silent voter.
             has_jumped = not -JUMP_SECONDS <= self._clock.wall() - began_wall <= self._host.now() - began + JUMP_SECONDS
             if has_jumped or others != self._others or leader != self._engine.known_leader:
                 return False
-            for task in [each for each in asked if each in done]:
+            for task in [each for each in asked if each.done()]:
                 node = asked.pop(task)
                 if (answer := task.result()) is not None:
                     answers[node] = answer
@@ -231,8 +231,8 @@ class Dates:
             agreeing = {node for node, each in clocks.items() if abs(each - offset) <= tolerance}
             return self._engine.effective.is_quorum(agreeing)
 
-        was_outvoted = self._agreed is not None and not self._is_trusted
-        if has_quorum(own := self._own_offset(), TOLERANCE_SECONDS - STEP_SECONDS * was_outvoted):
+        stays_trusted = self._is_trusted and not self._has_left_date()
+        if has_quorum(own := self._own_offset(), TOLERANCE_SECONDS - (0 if stays_trusted else STEP_SECONDS)):
             return own
         if self._agreed is not None and has_quorum(self._agreed, TOLERANCE_SECONDS):
             return self._agreed
