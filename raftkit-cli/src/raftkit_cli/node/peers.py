@@ -69,7 +69,7 @@ class Peers:
     async def own_response(self) -> AnnounceResponse | None:
         """What the node itself answers at its address; None if it does not."""
         answer = await self._ask([], [self._network.advertised().peer], None)
-        return next((each for each in _responses(answer) if each.node_id == self._id), None)
+        return next((each for each in answer.responses if each.node_id == self._id), None)
 
     async def find_leader(self, seeds: Sequence[str], known: Sequence[str]) -> Survey:
         """Wait long enough for a leader without a quorum to step down, and for peers without a leader to elect one.
@@ -81,7 +81,7 @@ class Peers:
         leader = None
         while True:
             answer = await ask_for_quorum(self._network, seeds, known, me, SILENT_PEER_SECONDS / 3, commits=False)
-            members = members_in(answer)
+            members = answer.members
             if members:
                 leader = next((each.leader for each in members if each.leader is not None), None)
             if leader is not None:
@@ -115,7 +115,7 @@ class Peers:
     def _refusal(self, answer: QuorumAnswer, is_running: bool) -> CliError:
         message = f"nothing was changed, because {self._id} may have the only copy of some writes: {answer.doubt}"
         by_hand = manual_steps(self._settings)
-        others = [each for each in _responses(answer) if each.node_id != self._id]
+        others = [each for each in answer.responses if each.node_id != self._id]
         if others and all(each.refusal is not None for each in others):
             return CliError("IDENTITY", message, hint=f"check --cluster, --group and the addresses; {by_hand}")
         if answer.has_unsure_voters:
@@ -130,12 +130,3 @@ class Peers:
             hint += f"; {save_memory_advice(self._id)}"
         lost = "if a majority has lost its data for good: raftkit recover; if no node has any: raftkit snapshot restore"
         return CliError("NO_QUORUM", message, hint=f"{hint}; {lost}")
-
-
-def members_in(answer: QuorumAnswer) -> list[AnnounceResponse]:
-    """The responses of nodes that belong to a cluster of the asking node's name."""
-    return [each for each in _responses(answer) if each.cluster_id and each.refusal is None]
-
-
-def _responses(answer: QuorumAnswer) -> list[AnnounceResponse]:
-    return [each for each in answer.outcomes.values() if isinstance(each, AnnounceResponse)]

@@ -8,6 +8,7 @@ The tools use only the storage interfaces, so they work with any adapter, and th
 - :mod:`.recover` makes a new cluster from one survivor, :mod:`.seed` from a snapshot;
 - :mod:`.machine` takes the snapshot of a durable state machine;
 - :mod:`.addresses` sets the members' addresses, :mod:`.skip` has an entry skipped, :mod:`.scrub` removes deleted data;
+- :mod:`.backup_folder` names and prunes backups;
 - on a backup, :mod:`.reading` reads the data of a class, :mod:`.rewind` replays the log up to an index, and
   :mod:`.deploy` predicts a deploy.
 """
