@@ -34,7 +34,7 @@ from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.loop_thread import start_in_thread
-from raftkit_core.util.new_files import NewFile
+from raftkit_core.util.new_files import new_file_in_thread
 from raftkit_core.util.timeouts import checked_timeout
 
 log = logging.getLogger("raftkit")
@@ -287,7 +287,7 @@ async def save_backup(
     backup = Backup(client, endpoints, seconds, min(seconds, CATCH_UP_SECONDS), log.warning, node=node)
 
     async def store(source: Source) -> SnapshotMeta:
-        with NewFile(Path(file)) as new:
+        async with new_file_in_thread(Path(file)) as new:
             taken = await backup.download(source, new.write)
             if taken.alarm is not None:
                 raise Diverged(f"nothing was saved: {taken.alarm}", hint="raftkit snapshot save takes it anyway")

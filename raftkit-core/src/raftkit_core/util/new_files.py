@@ -1,17 +1,21 @@
 """Writes files that get their name only when they are complete, such as backups."""
 
+import asyncio
 import contextlib
 import errno
 import hashlib
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import IO, Self
 
 from raftkit_core.errors import StorageError
 from raftkit_core.util.durable_files import sync_file, sync_folder
+from raftkit_core.util.loop_thread import start_in_thread
+from raftkit_core.util.tasks import clean_up
+from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded
 
 
 def rename_without_overwriting(source: Path, target: Path) -> None:
@@ -22,9 +26,11 @@ def rename_without_overwriting(source: Path, target: Path) -> None:
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK):
             raise
-        # The disk has no hard links, like many removable ones: create the name, then replace that empty file.
-        os.close(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-        source.replace(target)
+        # The disk has no hard links, like many removable ones. Reserving the name with an empty file would leave that
+        # file after a power cut, where it passes for a backup.
+        if os.path.lexists(target):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
+        source.rename(target)
 
 
 def sync_backup_folder(folder: Path) -> None:
@@ -90,6 +96,23 @@ class NewFile:
                 self._handle.close()
         with contextlib.suppress(FileNotFoundError):
             self._scratch.unlink()
+
+
+@contextlib.asynccontextmanager
+async def new_file_in_thread(path: Path) -> AsyncIterator[NewFile]:
+    """A :class:`NewFile` that is opened and closed in a thread, because its folder may hang, as a network share can."""
+    new = NewFile(path)
+    opening = start_in_thread(new.__enter__)
+
+    async def close() -> None:
+        with contextlib.suppress(StorageError):
+            await opening
+            await start_in_thread(new.__exit__, None, None, None)
+
+    try:
+        yield await asyncio.shield(opening)
+    finally:
+        await clean_up(bounded(close(), CLOSE_SECONDS, f"closing {path}"))
 
 
 @contextlib.contextmanager
