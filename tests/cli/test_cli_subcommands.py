@@ -143,7 +143,7 @@ def test_a_voter_with_another_store_than_the_membership_names_does_not_count(raf
     raftkit.cluster.leader = None
     data = raftkit.json("status")["data"]
     assert data["state"] == "no quorum"
-    assert data["verdict"].endswith("missing: n2, n3; n2 lost its store; n3 lost its store")
+    assert "missing: n2, n3; n2 lost its store; n3 lost its store; no majority has the data" in data["verdict"]
     assert "raftkit recover" in raftkit("status").stderr
 
 

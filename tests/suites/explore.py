@@ -105,6 +105,7 @@ SEARCHES = [
     seeded(("clients",), 6, "suites/client_simulation/test_topics_and_pages.py"),
     Search("leaks: cycles", ("leaks",), 10, "python tests/suites/leaks --sample {count} --seed {first}"),
     seeded(("autopilot", "members"), 100, "core/node/test_start_line.py"),
+    seeded(("members", "restores", "damage"), 16, "core/node/way_back/test_acts_under_faults.py"),
     seeded(("autopilot",), 6, "core/services/autopilot/test_many_processes.py"),
     seeded(("services",), 10, "core/services/test_preferred_leader.py", "core/requests/test_skips.py"),
     seeded(("services",), 2, "core/runtime/test_liveness.py", "redis_storage/test_reads_at_a_revision.py"),

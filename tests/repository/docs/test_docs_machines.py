@@ -23,9 +23,7 @@ STOP_ALL = "On each machine:\n\n```console\n$ systemctl stop raftkit\n```\n\n"
 LOST_MAJORITY = section("operate/backup.md", "A lost majority").replace("2. Stop all survivors.", STOP_ALL)
 PAGES = {
     # test_docs_tutorial.py makes the copy, which is of the tutorial's cluster.
-    "backup": without("operate/backup.md", "Copy production to a laptop", "A lost majority").replace(
-        "CLUSTER_ID", '"$(raftkit cluster restore state.snapshot 2>&1 | grep -oP "this is \\K[^;]+")"'
-    ),
+    "backup": without("operate/backup.md", "Copy production to a laptop", "A lost majority"),
     # test_docs_console.py sets the priority, on a local cluster. The survivor is the node that this page adds.
     "members": without("operate/members.md", "Autopilot", "Leader priority") + LOST_MAJORITY,
     # test_docs_tutorial.py stops the node, because it also compares the verdicts.

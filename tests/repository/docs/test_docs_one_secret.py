@@ -59,6 +59,36 @@ class Embedded:
         self.running[machine] = self.stack.enter_context(node)
         self.stack.callback(node.kill)
 
+    def act(self, machine, words):
+        """Return what the act has printed, and whether it has succeeded."""
+        (line,) = shell_blocks("guides/ship.md", "The way back")
+        script = self.here(line).replace("service.py n1", f"service.py {machine}").replace("rejoin", words)
+        command = [*self.network.inside(machine), "bash", "-ec", script]
+        done = subprocess.run(command, cwd=self.folder / machine, env=self.environment, capture_output=True, text=True)
+        assert "Traceback" not in done.stderr
+        return done.stdout + done.stderr, done.returncode == 0
+
+    def follow_row(self, machine, words, rejoining=()):
+        """Follow a row of the table, and the paragraph after it."""
+        said, is_done = self.act(machine, words)
+        assert is_done, said
+        self.start(machine)
+        for other in rejoining:
+            until(lambda other=other: self.act(other, "rejoin")[1], f"the rejoin of {other}")
+        for other in [each for each in NODES if each not in self.running]:
+            self.start(other)
+        before = len(self.counts(machine))
+        self.count_on()
+        return self.counts(machine)[before]
+
+    def install(self, machine, files):
+        for file, text in files.items():
+            (self.folder / machine / file).write_text(text)
+
+    def kill_all(self):
+        for machine in list(self.running):
+            self.kill(machine)
+
     def kill(self, machine):
         self.running[machine].kill()
         self.running.pop(machine).wait()
@@ -144,8 +174,7 @@ def test_a_shipped_program_outlives_a_deploy_with_a_migration(tmp_path):
         for name in NODES:
             site.running[name].terminate()
             site.running.pop(name).wait()
-            for file, text in release.items():
-                (tmp_path / name / file).write_text(text)
+            site.install(name, release)
             site.start(name)
             if name != NODES[-1]:
                 until(lambda name=name: "not_applied: migration 1, use_capitals(), is pending" in site.log(name))
@@ -154,6 +183,60 @@ def test_a_shipped_program_outlives_a_deploy_with_a_migration(tmp_path):
         site.count_on()
         counts = [count for machine in NODES for count in site.counts(machine)]
     assert len(set(counts)) == len(counts)
+
+
+def test_a_customer_follows_each_row_of_the_way_back(tmp_path):
+    if reason := containers.why_not():
+        pytest.skip(reason)
+    earlier = saved_files()["inventory.py"]
+    wrong = "\n    @migration(1)\n    def spoil(self) -> None:\n        self.stock['bolt'] = 9000\n"
+    with Namespaces(NODES, drops=False) as network, ExitStack() as stack:
+        site = Embedded(network, tmp_path, stack)
+        for name in NODES:
+            site.start(name)
+        site.count_on()
+
+        site.kill("n1")
+        (tmp_path / "n1/data/log/manifest").write_text("damaged")
+        site.start("n1")
+        assert site.running.pop("n1").wait() == 1
+        assert "rejoin() this machine" in site.log("n1")
+        until(lambda: site.act("n1", "rejoin")[1], "the rejoin of n1")
+        site.start("n1")
+        site.count_on()
+        site.until_all_vote()
+
+        site.kill_all()
+        counted = site.counts("n3")[-1]
+        for name in "n1", "n2":
+            shutil.rmtree(tmp_path / name / "data")
+        assert site.act("n3", "rejoin")[1] is site.act("n3", "recover")[1] is False
+        assert site.follow_row("n3", "recover n1 n2") > counted
+
+        site.kill_all()
+        counted = site.counts("n3")[-1]
+        for name in NODES:
+            site.install(name, {"inventory.py": earlier.replace("import Rep", "import migration, Rep") + wrong})
+            site.start(name)
+        site.count_on()
+        assert site.counts("n2")[-1] > 9000
+        site.kill_all()
+        for name in NODES:
+            site.install(name, {"inventory.py": earlier})
+        name = next(name for name in NODES if any((tmp_path / name).glob("backups/*before_upgrade*")))
+        site.start(name)
+        assert site.running.pop(name).wait() == 1
+        (file,) = re.findall(r"restore\(\) (\S+) on one machine", site.log(name))
+        assert counted < site.follow_row(name, f"restore {file}", [each for each in NODES if each != name]) < 9000
+
+        site.kill_all()
+        for each in NODES:
+            shutil.rmtree(tmp_path / each / "data")
+            site.start(each)
+        until(lambda: all("is empty, but has backups" in site.log(each) for each in NODES), "the warnings")
+        site.kill_all()
+        newest = max((tmp_path / name / "backups").iterdir(), key=lambda path: path.stat().st_mtime)
+        assert counted < site.follow_row(name, f"restore {newest}") < 9000
 
 
 def test_the_containers_of_the_compose_file_form_a_cluster(tmp_path):

@@ -19,7 +19,7 @@ from typing import Any, Literal
 from msgspec.structs import replace
 
 from raftkit_core.errors import StorageError, StorageFull
-from raftkit_core.storage.data_folder import DataFolder, Rejoin, use_data_folder
+from raftkit_core.storage.data_folder import DAMAGED, DataFolder, Rejoin, use_data_folder
 from raftkit_core.storage.guard import damage_error, malformed_error
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.testing.simulation.latency import range_of
@@ -418,7 +418,9 @@ class SimDataFolder(DataFolder):
     def lack_of_space(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
         return "its disk is full" if self._disk.full else None
 
-    async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None = None) -> Rejoin:
+    async def request_rejoin(
+        self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None = None, kind: str = DAMAGED
+    ) -> Rejoin:
         disk = self._disk
         await disk.take_time(self._life)
         disk.on_rejoin(disk)

@@ -23,7 +23,7 @@ from raftkit_core.errors import RaftError, StorageCorrupt, StorageError, Storage
 from raftkit_core.offline.machine import applied_by
 from raftkit_core.offline.move import MOVED, MOVING
 from raftkit_core.offline.store import read_log_end
-from raftkit_core.storage.data_folder import DataFolder, Rejoin
+from raftkit_core.storage.data_folder import DAMAGED, REPLACED, DataFolder, Rejoin
 from raftkit_core.storage.found import storage_in
 from raftkit_core.storage.segments.files import give_to_folder_owner
 from raftkit_core.types.identity import StoreIdentity
@@ -164,7 +164,8 @@ async def _check_is_own(settings: NodeSettings, store: _Store, places: Places) -
         if not places.is_on_server and redis_files(settings.data_dir, settings.group):
             problem = "the folder is that of a node with data on Redis"
         for inner in settings.data_dir.glob("*/"):
-            if not inner.name.startswith("damaged-") and (inner / "raft.db").exists() and not problem:
+            is_set_aside = inner.name.startswith((f"{DAMAGED}-", f"{REPLACED}-"))
+            if not is_set_aside and (inner / "raft.db").exists() and not problem:
                 problem = f"{settings.data_dir} has no log, but {inner} has one"
     if problem is not None:
         hint = "give the --data-dir, --storage and --state-machine with which the node runs"

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from raftkit_core.admin.collect import PER_NODE_S, collect_status
-from raftkit_core.admin.health import ClusterStatus, Health, class_warnings, verdict, why_not_stop
+from raftkit_core.admin.health import ClusterStatus, Health, backup_warnings, class_warnings, verdict, why_not_stop
 from raftkit_core.admin.member_address import Nodes
 from raftkit_core.errors import NotFound, RaftError
 from raftkit_core.types.text import plain
@@ -13,9 +13,14 @@ from raftkit_core.util.groups import advice_for
 
 
 async def check_health(
-    client: Nodes, endpoints: Sequence[str], can_stop: str | None = None, per_node_s: float = PER_NODE_S
+    client: Nodes,
+    endpoints: Sequence[str],
+    can_stop: str | None = None,
+    per_node_s: float = PER_NODE_S,
+    *,
+    is_small: bool = False,
 ) -> Health:
-    """See ``ClusterAdmin.health``."""
+    """See ``ClusterAdmin.health``, and ``why_not_stop`` for ``is_small``."""
     collect = partial(collect_status, client, per_node_s=per_node_s, endpoints=endpoints)
     can_stop = plain(can_stop)
     cluster = await collect()
@@ -28,20 +33,22 @@ async def check_health(
     # A disk that has just begun to hang is not a flaw yet. So the others must also apply what is committed now.
     committed = max(node.committed or 0 for node in cluster.reachable)
     end = asyncio.get_running_loop().time() + per_node_s
-    while why_not_stop(cluster, can_stop) is None and why_not_stop(cluster, can_stop, committed) is not None:
+    why_not = partial(why_not_stop, is_small=is_small)
+    while why_not(cluster, can_stop) is None and why_not(cluster, can_stop, committed) is not None:
         if asyncio.get_running_loop().time() > end:
             break
         await asyncio.sleep(0.1)
         cluster = await collect()
     state, sentence = verdict(cluster)
-    reason = sentence if state in ("not initialized", "split") else why_not_stop(cluster, can_stop, committed)
+    reason = sentence if state in ("not initialized", "split") else why_not(cluster, can_stop, committed)
     message = f"{can_stop} may be stopped" if reason is None else f"{can_stop} must not be stopped now: {reason}"
     return Health(reason is None, state, message, [], cluster)
 
 
 async def _dangers(client: Nodes, cluster: ClusterStatus, timeout_s: float) -> list[str]:
     """Return a sentence for each certificate and token that expires soon or has expired, for tokens that differ
-    between nodes, for the troubles of a replicated class, and for each refused node that may be a missing voter."""
+    between nodes, for the troubles of a replicated class and of backups, and for each refused node that may be a
+    missing voter."""
     found = [f"{node.id}'s {each}: renew it" for node in cluster.reachable for each in node.expiring_certificates]
     found += [f"{node_id} cannot be asked: {cluster.errors[node_id]}" for node_id in _unasked(cluster)]
     found += [f"{node.id} {each}" for node in cluster.reachable for each in node.reload_errors]
@@ -51,6 +58,7 @@ async def _dangers(client: Nodes, cluster: ClusterStatus, timeout_s: float) -> l
         groups = " and ".join("+".join(group) for group in cluster.token_groups)
         found.append(f"the access tokens differ between {groups}: copy the tokens file to every node, or the secrets")
     found += [advice_for(cluster.asked.group, each) for each in class_warnings(cluster)]
+    found += backup_warnings(cluster)
     return found + await _missing_voters(client, cluster, timeout_s)
 
 

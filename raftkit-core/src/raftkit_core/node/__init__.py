@@ -1,6 +1,7 @@
 """The handle of a node: how an application opens, calls and closes it.
 
-At the start, ``open.py:open_raft`` turns URLs into adapters, and ``parts.py:assemble`` connects the parts.
+At the start, ``open.py:open_raft`` turns URLs into the adapters of a ``start_line.py:StartLine``, which ``acts.py``
+also uses in place of a start. ``parts.py:assemble`` connects the parts.
 ``runtime/recovery.py:recover`` reconciles the log, the snapshot and the state machine. Services register their
 operations before the node serves peers, and their jobs begin after the loop. ``services.py:close_node`` shuts
 everything down.

@@ -16,19 +16,25 @@ from raftkit_core.errors import (
     NeedsRejoin,
     NotAllowed,
     RaftError,
+    StorageError,
     WaitTimeout,
     rejoin_hint,
 )
 from raftkit_core.node.raft import Raft
 from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.node.sigterm import allow_leaving
+from raftkit_core.offline.backup_folder import BEFORE_UPGRADE, UNMARKED, BackupFolder
+from raftkit_core.services.autopilot.announcer import WARN_SECONDS
+from raftkit_core.services.backups.saver import POOL
 from raftkit_core.services.members.founders import address_errors, warn_if_listed_elsewhere
 from raftkit_core.services.members.second_cluster import SecondCluster
 from raftkit_core.storage.data_folder import BOOTSTRAP_MARKER
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.membership import Node, SetNodes
 from raftkit_core.util.durable_files import write_durably
+from raftkit_core.util.loop_thread import start_in_thread, thread_pool
 from raftkit_core.util.spans import internal
+from raftkit_core.util.timeouts import CLOSE_SECONDS, within
 
 log = logging.getLogger("raftkit")
 
@@ -48,7 +54,13 @@ async def take_place(
     """Raises: ConfigError, NeedsRejoin."""
     access = NodeAccess(raft)
     own = [node.peer for name, node in members.items() if name == raft.id]
-    await _check_peers(raft, members, [each for each in seeds if each not in own])
+    services = raft._services
+    if (rejoin := raft._adapters.rejoin) is not None and rejoin.store_id == raft.store_id and has_autopilot:
+        services.after_restore.begin(members.keys(), lambda: services.autopilot.store.policy)
+    if services.after_restore.reason is None:
+        await _check_peers(raft, members, [each for each in seeds if each not in own])
+    else:
+        raft._adapters.network.check_peers()
     if seeds:
         allow_leaving()
     if members:
@@ -67,6 +79,34 @@ async def take_place(
         access.run_beside(raft._services.founders.watch_former_peers(dict(members)), f"peers-{raft.id}")
     if access.given_addresses:
         access.run_beside(_log_addresses(raft), f"addresses-{raft.id}")
+
+
+async def look_for_backups(raft: Raft, folder: BackupFolder) -> None:
+    """Keep an empty node, and those that ask it, from bootstrapping a cluster beside the backups of a former one. It
+    may still join a cluster. A node with data does not read the folder, which may hang."""
+    if raft.cluster_id is not None:
+        return
+    peer = raft._parts.service
+    peer.former_backups = f"{raft.id} looks for backups in {folder.path}"
+    with thread_pool.set(POOL):
+        reading = start_in_thread(folder.of_group, raft.group, UNMARKED, BEFORE_UPGRADE)
+    try:
+        found = await within(reading, CLOSE_SECONDS, f"reading {folder.path}")
+    except (StorageError, TimeoutError) as error:
+        why = error.message if isinstance(error, StorageError) else error
+        peer.former_backups = f"{raft.id} is empty, and may have backups: {why}; correct that, and restart"
+    else:
+        way = "if no node has the data, restore one; to begin empty, name another folder or empty it, and restart"
+        peer.former_backups = f"{raft.id} is empty, but has backups, up to {list(found)[-1]}; {way}" if found else None
+    if peer.former_backups is not None:
+        NodeAccess(raft).run_beside(_warn_unless_joined(raft, peer.former_backups), f"backups-{raft.id}")
+
+
+async def _warn_unless_joined(raft: Raft, text: str) -> None:
+    """A replaced machine finds backups too, and must not be told to restore one."""
+    await asyncio.sleep(WARN_SECONDS)
+    if raft.cluster_id is None and raft._services.announcer.found_cluster is None:
+        log.warning("node %s", text)
 
 
 async def _check_peers(raft: Raft, listed: Mapping[NodeId, Node], seeds: Sequence[str]) -> None:
@@ -132,7 +172,7 @@ async def _bootstrap(raft: Raft, members: dict[NodeId, Node], *, has_warned: boo
     logged: str | None = None
     turns = _bootstraps.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(BOOTSTRAPS_MAX))
     while raft.is_pristine:
-        if announcer.found_cluster is not None and raft.cluster_id is None:
+        if announcer.trace is not None and raft.cluster_id is None:
             return
         async with turns:
             try:

@@ -2,24 +2,27 @@
 
 import asyncio
 import functools
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import ExitStack
+from pathlib import Path
 from types import TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from raftkit_core.errors import ConfigError, Fatal
 from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.node import acts
 from raftkit_core.node.blocking import SyncRaft
 from raftkit_core.node.raft import Raft
 from raftkit_core.node.server_access import NodeAccess
 from raftkit_core.node.sigterm import exit_if_last, handled_by
+from raftkit_core.node.start_line import Prepare, StartLine
 from raftkit_core.node.threads import GroupAddress, address_of
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.data_folder import RestartToRejoin
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.util.cancel_scope import CancelScope
-from raftkit_core.util.loop_thread import running_loop
+from raftkit_core.util.loop_thread import release_threads, running_loop
 from raftkit_core.util.tasks import to_its_end
 
 CANCEL_DELAY_SECONDS = 1.0
@@ -37,30 +40,28 @@ class _Options(dict[str, Any]):
         return f"<{', '.join(self)}>"
 
 
-def opening[**P](start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, OpeningRaft]:
-    """Decorate an async function that starts a node, so that it returns an :class:`OpeningRaft` instead of a
+def opening[**P](prepare: Callable[P, Coroutine[Any, Any, StartLine]]) -> Callable[P, OpeningRaft]:
+    """Decorate an async function that reads a start line, so that it returns an :class:`OpeningRaft` instead of a
     coroutine."""
 
-    @functools.wraps(start)
+    @functools.wraps(prepare)
     def opened(*args: P.args, **kwargs: P.kwargs) -> OpeningRaft:
         has_objects = any(isinstance(each, _ADAPTERS) for each in kwargs.values())
         options = _Options(kwargs)
-        return OpeningRaft(
-            lambda: _start_or_rejoin(lambda: start(*args, **options), has_objects), lambda: address_of(args, options)
-        )
+        return OpeningRaft(lambda: prepare(*args, **options), lambda: address_of(args, options), has_objects)
 
-    opened.__annotations__ = start.__annotations__ | {"return": "OpeningRaft"}
+    opened.__annotations__ = prepare.__annotations__ | {"return": "OpeningRaft"}
     return opened
 
 
-async def _start_or_rejoin(start: Callable[[], Coroutine[Any, Any, Raft]], has_objects: bool) -> Raft:
-    """The arguments stay inside ``start``, because error trackers collect local variables, and a URL has passwords."""
+async def _start_or_rejoin(prepare: Prepare, has_objects: bool) -> Raft:
+    """The arguments stay inside ``prepare``: error trackers collect local variables, and a URL has passwords."""
     try:
-        return await start()
+        return await (await prepare()).start()
     except RestartToRejoin:
         if has_objects:
             raise  # the program's own adapters are closed, and its machine may hold a part of the replay
-    return await start()
+    return await (await prepare()).start()
 
 
 class OpeningRaft:
@@ -73,6 +74,10 @@ class OpeningRaft:
       same without a block; the node is shut down when the program ends.
 
     Each of them transfers leadership if the program gets SIGTERM, unless the program handles that itself.
+
+    In place of a start, a stopped node with ``initial_cluster`` and ``autopilot`` can :meth:`restore`, :meth:`recover`
+    or :meth:`rejoin`. These *acts* delete nothing. Each returns a sentence for the user, or raises a ``RaftError``
+    whose ``hint`` says what to do. A program without an event loop passes them to ``asyncio.run``.
 
     Relative paths are resolved once, when the object is entered or awaited.
 
@@ -87,10 +92,9 @@ class OpeningRaft:
     them down concurrently with ``asyncio.gather``, which is much faster than one after the other.
     """
 
-    def __init__(
-        self, start: Callable[[], Coroutine[Any, Any, Raft]], address: Callable[[], GroupAddress | None] = lambda: None
-    ) -> None:
-        self._start = start
+    def __init__(self, prepare: Prepare, address: Callable[[], GroupAddress | None], has_objects: bool) -> None:
+        self._prepare = prepare
+        self._start = functools.partial(_start_or_rejoin, prepare, has_objects)
         self._address = address
         self._block: _Block | None = None
         self._sync: SyncRaft | None = None
@@ -133,6 +137,23 @@ class OpeningRaft:
         assert self._block is not None, "async with enters first"
         await self._block.leave(error)
 
+    # --- in place of a start ------------------------------------------------------------------------------------------
+
+    async def restore(self, file: Path | str) -> str:
+        """Bootstrap a new cluster from a backup, on one machine, while none with data runs. The present data moves
+        to ``replaced-N`` in the data folder. The node serves once all listed machines have joined it."""
+        return await _acting(acts.restore(self._prepare, Path(file)))
+
+    async def recover(self, *lost: str) -> str:
+        """Bootstrap a new cluster from this machine's own data, after the majority has lost theirs. Every other machine
+        must answer that it is empty, or be named as ``lost``. The node serves once all listed ones have joined it."""
+        return await _acting(acts.recover(self._prepare, lost))
+
+    async def rejoin(self) -> str:
+        """Move this machine's data to ``replaced-N``, if a leader commits without it. Its next start gets the data from
+        that leader."""
+        return await _acting(acts.rejoin(self._prepare))
+
     # --- without an event loop --------------------------------------------------------------------------------------
 
     def result(self) -> SyncRaft:
@@ -152,6 +173,13 @@ class OpeningRaft:
     def __exit__(self, *exc_info: object) -> None:
         assert self._sync is not None, "with enters first"
         self._sync.__exit__(*exc_info)
+
+
+async def _acting(act: Awaitable[str]) -> str:
+    try:
+        return await act
+    finally:
+        release_threads()
 
 
 _entered: WeakKeyDictionary[object, list[Raft]] = WeakKeyDictionary()

@@ -1,11 +1,16 @@
 """Removes deleted data from the files of a stopped node."""
 
+from math import inf
+from pathlib import Path
+
 import msgspec
 
 from raftkit_core.errors import StorageError
+from raftkit_core.offline.backup_folder import DEFAULT_FOLDER, BackupFolder
 from raftkit_core.offline.store import OfflineStore, write_log
 from raftkit_core.runtime.recovery import fit_log_to_snapshot
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.data_folder import DAMAGED, REPLACED
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.log_id import index_of
@@ -46,3 +51,15 @@ async def scrub_store(store: OfflineStore, machine: RaftStateMachine, context: A
         return Scrubbed(last.index, [name for name, part in parts.items() if not await part.scrub()])
     finally:
         await machine.close()
+
+
+def scrub_backups(data_dir: Path, group: str) -> list[Path]:
+    """Delete the backups that the node has saved without being asked, and return them. Raises: StorageError."""
+    return BackupFolder(data_dir / DEFAULT_FOLDER).prune_upgrades(group, inf)
+
+
+def other_copies(data_dir: Path, backups: Path | None) -> list[Path]:
+    """The folders that may still hold deleted data. ``backups`` is the one that the node's settings name."""
+    folders = {data_dir / DEFAULT_FOLDER, backups or data_dir / DEFAULT_FOLDER}
+    with_backups = [folder for folder in folders if any(folder.glob("*.snapshot*"))]
+    return sorted([*data_dir.glob(f"{DAMAGED}-*"), *data_dir.glob(f"{REPLACED}-*"), *with_backups])

@@ -49,6 +49,7 @@ from raftkit_core.types.messages import (
 )
 from raftkit_core.types.skips import SkipReport
 from raftkit_core.types.snapshot import is_snapshot_id
+from raftkit_core.types.soundness import LOST_DATA
 from raftkit_core.types.vote import LeaderId, Vote
 from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.timeouts import seconds_for_bytes
@@ -108,6 +109,8 @@ class PeerService:
         """Set by :meth:`attach`."""
         self.first_members: Mapping[NodeId, Node] = {}
         """The members of the cluster that this node is bootstrapping. A hello then makes them take its id."""
+        self.former_backups: str | None = None
+        """Says which backups this node has found while it was empty. No cluster may be bootstrapped beside them."""
         self.refused_snapshot: str | None = None
         """The reason why the last snapshot that a leader offered could not be stored; None if it could."""
         # The services set these handlers before the transport serves this node.
@@ -289,6 +292,8 @@ class PeerService:
                 f"{me.node_id} must not bootstrap a cluster: {me.needs_rejoin}",
                 hint=f"ask a node that has the data: raftkit -e URL member rejoin {me.node_id}",
             )
+        if self.former_backups is not None and me.cluster_id is None:
+            raise NeedsRejoin(f"{me.node_id} must not bootstrap a cluster: {self.former_backups}")
 
     def admits(self, node_id: NodeId) -> bool:
         """Whether to accept messages from ``node_id``.
@@ -371,9 +376,7 @@ class PeerService:
                 log.error("%s names term %d, here it is %d: refused", peer.node_id, term, engine.vote.term)
             raise IdentityError(f"{peer.node_id} names term {term}, which is too high to come from elections")
         if (me := self._identity.current).cluster_id is None:
-            raise PeerBusy(
-                f"{me.node_id} has lost its data" if me.needs_rejoin else "this node belongs to no cluster yet"
-            )
+            raise PeerBusy(f"{me.node_id} {LOST_DATA}" if me.needs_rejoin else "this node belongs to no cluster yet")
         if engine.refuses_store(peer.node_id, peer.store_id, last_log_id) and not self._is_ahead(claimed, commit):
             raise NeedsRejoin(
                 f"{peer.node_id} has store {peer.store_id}, which is not the one the membership names",

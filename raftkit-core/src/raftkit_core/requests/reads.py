@@ -31,7 +31,7 @@ from raftkit_core.requests.queries import query_caller
 from raftkit_core.requests.query_queue import BLOCKING_SECONDS, QueryQueue
 from raftkit_core.requests.query_watch import RUN_SECONDS, QueryWatch, SharedWatches
 from raftkit_core.runtime.pending import WaitingClients
-from raftkit_core.runtime.views import PeersView, QueueView
+from raftkit_core.runtime.views import PeersView, QueueView, WriteLimitView
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.types.ids import RequestId
@@ -40,7 +40,7 @@ from raftkit_core.types.messages import ReadIndexRequest, ReadIndexResponse
 from raftkit_core.util.timeouts import checked_timeout, within
 
 
-class _View(QueueView, PeersView, Protocol):
+class _View(QueueView, PeersView, WriteLimitView, Protocol):
     pass
 
 
@@ -227,7 +227,7 @@ class LinearizableReads:
             return confirmed
         if not core.engine.is_leader or core.contact.should_fail_over:
             return None
-        by_lease = consistency == "lease"
+        by_lease = consistency == "lease" and core.write_limit.read_pause is None
         if by_lease and (log_id := core.engine._leased_read(core.clock.monotonic())) is not None:
             leased: Reply[LogId] = Reply()
             leased.set_result(log_id)

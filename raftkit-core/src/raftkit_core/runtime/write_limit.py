@@ -63,6 +63,8 @@ class WriteLimit:
         self._on_half_way: Callable[[], None] = lambda: None
         self.pause: Callable[[], RaftError] | None = None
         self._pauses_locks = False
+        self.read_pause: Callable[[], RaftError] | None = None
+        """The error of a leader that confirms no read, because another cluster may have the latest data."""
         self.isolation: Callable[[], RaftError] | None = None
         """The error of a node that does not serve its state. It could not give the result of a command."""
         self._quotas: list[Quota] = []

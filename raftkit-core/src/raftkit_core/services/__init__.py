@@ -5,7 +5,7 @@ They form layers. None imports from a layer above its own, or from another featu
 
 1. ``status``
 2. ``autopilot``, ``classes``, ``restore``
-3. ``divergence``, ``leases``, ``locks``
+3. ``backups``, ``divergence``, ``leases``, ``locks``
 4. ``members``
 5. ``damage``
 6. ``health``, ``level_raising``

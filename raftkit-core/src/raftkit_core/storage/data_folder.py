@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from raftkit_core.errors import NeedsRejoin, StorageError
+from raftkit_core.errors import NeedsRejoin, StorageCorrupt, StorageError
 from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage, in_thread
 from raftkit_core.storage.guard import StoreGuard, malformed_error
 from raftkit_core.storage.lock import LOCK_SUFFIX, StoreLock, is_copy, is_held, is_replaced
@@ -32,6 +32,9 @@ from raftkit_core.util.durable_files import make_durable_folder, sync_folder, wr
 REJOIN_FILE = "rejoining"
 INTENTION_FILE = "rejoin-intention"
 BOOTSTRAP_MARKER = "bootstrap-store-id"
+DAMAGED = "damaged"
+REPLACED = "replaced"
+"""How the names of the folders begin into which data is moved: after damage, and by an act."""
 _COMPANIONS = ("", LOCK_SUFFIX, "-wal", "-shm", "-journal")
 """Suffixes of the files that belong to a listed one."""
 
@@ -50,7 +53,10 @@ class Rejoin(msgspec.Struct, frozen=True):
     is_moved: bool = False
     node_id: NodeId | None = None
     store_id: str | None = None
-    """The store without which the leader has confirmed a quorum, if that is known. Another one must not be moved."""
+    """The store without which the leader has confirmed a quorum, if that is known. Another one must not be moved.
+    After an act, the store that begins a new cluster in place of the former one."""
+    former: Rejoin | None = None
+    """The record that this request has replaced. It returns if the request is taken back."""
 
 
 def decode_rejoin(content: bytes) -> Rejoin:
@@ -223,25 +229,38 @@ class DataFolder:
         present = set(filter(os.path.lexists, paths))
         return sorted(path for path in present if present.isdisjoint(path.parents))
 
-    async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None = None) -> Rejoin:
+    async def request_rejoin(
+        self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None = None, kind: str = DAMAGED
+    ) -> Rejoin:
         """Record that the data of ``adapters`` is to be set aside. Raises: as :meth:`paths_of`, but no OSError."""
-        return await in_thread(self._request_rejoin, adapters, reason, store_id)
+        return await in_thread(self._request_rejoin, adapters, reason, store_id, kind)
 
-    def _request_rejoin(self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None) -> Rejoin:
+    def _request_rejoin(
+        self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None, kind: str = DAMAGED
+    ) -> Rejoin:
         with self._guard.translating("write"):
             paths = self.paths_of(adapters)
             assert self.path is not None, "otherwise there are no paths"
             root = self.path.resolve()
             names = [path.relative_to(root).as_posix() for path in paths]
-            rejoin = Rejoin(reason, self.free_name(), names, node_id=self._node_id, store_id=store_id)
+            rejoin = Rejoin(reason, self.free_name(kind), names, node_id=self._node_id, store_id=store_id)
+            with suppress(StorageCorrupt):
+                if (former := self.read_rejoin()) is not None:
+                    rejoin = msgspec.structs.replace(rejoin, former=former if former.is_moved else former.former)
             make_durable_folder(root)
             self._write(root, rejoin)
         return rejoin
 
-    def free_name(self) -> str:
+    async def note_new_cluster(self, store_id: str) -> None:
+        """Record that this store is about to begin a cluster with its present data. Raises: StorageError."""
+        rejoin = Rejoin("it is recovered", self.free_name(REPLACED), [], True, self._node_id, store_id)
+        with self._guard.translating("write"):
+            await in_thread(self._write, self.rejoin_file.parent, rejoin)
+
+    def free_name(self, kind: str = DAMAGED) -> str:
         """The name of the folder for the next rejoin."""
         root = self.path or Path()
-        return next(name for number in count(1) if not os.path.lexists(root / (name := f"damaged-{number}")))
+        return next(name for number in count(1) if not os.path.lexists(root / (name := f"{kind}-{number}")))
 
     async def cancel_rejoin(self) -> bool:
         """Take a request back, unless its move has begun; return whether it was taken back. Raises: StorageError."""
@@ -252,8 +271,11 @@ class DataFolder:
         if self.path is None or rejoin is None or rejoin.is_moved or os.path.lexists(self.path / rejoin.folder):
             return False
         with self._guard.translating("write"):
-            (self.path / self._name).unlink()
-            sync_folder(self.path)
+            if rejoin.former is not None:
+                self._write(self.path, rejoin.former)
+            else:
+                (self.path / self._name).unlink()
+                sync_folder(self.path)
         return True
 
     def _write(self, root: Path, rejoin: Rejoin) -> None:
@@ -277,7 +299,7 @@ class DataFolder:
                     for name in rejoin.paths:
                         _move(root / name, root / rejoin.folder / name)
                     give_to_folder_owner(root / rejoin.folder)
-                    self._write(root, msgspec.structs.replace(rejoin, is_moved=True))
+                    self._write(root, msgspec.structs.replace(rejoin, is_moved=True, former=None))
             return rejoin
         finally:
             lock.release(withdraw=True)

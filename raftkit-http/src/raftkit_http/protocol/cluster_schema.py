@@ -178,7 +178,8 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster status. ``state`` is healthy, degraded, diverged, split, no leader, no quorum or not initialized.
+    """The cluster status. ``state`` is healthy, degraded, diverged, split, waiting, no leader, no quorum or not
+    initialized.
     ``verdict`` and ``next_step`` are texts for people to read. ``may_read_state`` says whether the node runs a
     replicated class whose data the caller may get from ``/v1/state``."""
 

@@ -7,7 +7,7 @@ const ICONS = {
 };
 const STATES = {
   "healthy": ["ok", "Healthy"], "degraded": ["warn", "Degraded"], "no leader": ["warn", "No leader"],
-  "split": ["bad", "Split brain"],
+  "split": ["bad", "Split brain"], "waiting": ["wait", "Waiting after a restore"],
   "diverged": ["bad", "Diverged"], "no quorum": ["bad", "No quorum"], "not initialized": ["wait", "Not a cluster yet"],
 };
 

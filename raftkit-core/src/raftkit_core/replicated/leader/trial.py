@@ -1,5 +1,5 @@
 """The trial of the pending migrations: on a copy, and within the limits of a command. A leader runs it before it
-records its types, and ``check deploy`` runs it on a backup."""
+records its types, and ``check deploy`` and a restore run it on a backup."""
 
 import asyncio
 import logging
@@ -80,10 +80,11 @@ async def try_migrations(
     copy.machine.migrations.check_indexes(machine.index_stats())
 
 
-async def try_alone(machine: LeaderMachine) -> None:
-    """Run the trial for a machine that belongs to no node. A command's time has no limit, because that depends on the
-    nodes. Raises: MigrationFailed."""
-    await try_migrations(machine, lambda: (machine.log_index + 1, machine.time_ms), machine.monitor.now, inf)
+async def try_alone(machine: LeaderMachine, command_seconds: float = inf) -> None:
+    """Run the trial for a machine that belongs to no node. Only a node knows the limit on a command's time.
+    Raises: MigrationFailed."""
+    now = machine.monitor.now
+    await try_migrations(machine, lambda: (machine.log_index + 1, machine.time_ms), now, command_seconds)
 
 
 async def _try_page(

@@ -1,7 +1,7 @@
 """How far the migrations of a class have come on one machine, and what it tells whom about them."""
 
 from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from raftkit_core.errors import CommandRejected, Overloaded
 from raftkit_core.replicated.migrations import MIGRATED, Migration
@@ -11,7 +11,12 @@ from raftkit_core.replicated.running.state import State
 from raftkit_core.replicated.schema import MethodCall, Schema
 from raftkit_core.types.metrics import IndexStats
 
-FAILED_HINT = "the leader's log says why; install a release that fixes it, or the earlier one"
+
+class Obstacle(NamedTuple):
+    """Why the leader's last attempt to migrate has not succeeded, without stored data."""
+
+    message: str
+    hint: str
 
 
 class MigrationFailed(Exception):
@@ -41,15 +46,14 @@ class MigrationState:
         self._first_key: str | None = None
         """That of the last page, which may have run on a copy."""
         self.is_on_trial = False
-        """On the leader, whether the migrations are running on a copy."""
+        """On the leader, whether the migrations are running on a copy, or wait for their backup."""
         self.reset()
 
     def reset(self) -> None:
         """Forget what is known of the machine's state, which has been replaced."""
         self._is_complete = not self._machine.schema.migrations
         self._pages = Pages()
-        self.failure: str | None = None
-        """The summary of the leader's last attempt, if that has failed."""
+        self.failure: Obstacle | None = None
         self.timers_resume_ms = 0
         """On the leader, the cluster time until which timers wait after a migration."""
 
@@ -108,12 +112,12 @@ class MigrationState:
         """See ``NodeStatus.migration``."""
         if self.pending is None:
             return None
-        return f"{self.describe()} is pending" if self.failure is None else f"{self.failure}; {FAILED_HINT}"
+        return f"{self.describe()} is pending" if self.failure is None else "; ".join(self.failure)
 
     def refusal(self) -> Overloaded:
         """The error for a call that meets a pending migration."""
         if self.failure is not None:
-            return Overloaded(f"{self.failure}; nothing was done", hint=FAILED_HINT, reason="migration")
+            return Overloaded(f"{self.failure.message}; nothing was done", hint=self.failure.hint, reason="migration")
         hint = "try again later; raftkit health says what it waits for"
         return Overloaded(f"{self.describe()} is pending; nothing was done", hint=hint, reason="migration")
 

@@ -192,8 +192,22 @@ class Admission:
         if policy is None:
             return self._store.held or OFF
         if not policy.admits(node_id) and node_id not in self._store.listed:
+            if (gone := self._replaced_by(announcement)) is not None:
+                seen = observations[gone]
+                if not seen.answers and seen.silent_ms >= policy.replace_after_ms:
+                    return None
+                return f"{node_id} replaces {gone} only once that was silent for {policy.replace_after_ms / 1000:g} s"
             unlisted = "is not in the leader's initial_cluster, and " if self._store.listed else ""
             return f"{node_id} {unlisted}matches no pattern of admit ({', '.join(policy.admit) or 'there is none'})"
+        return None
+
+    def _replaced_by(self, announcement: Announcement) -> NodeId | None:
+        """The one voter in whose place the node stands in its own list. That list counts, because after a loss no
+        survivor may restart to read a new one."""
+        voters = set(self._core.engine.effective.voter_ids)
+        listed = set(announcement.listed or ())
+        if self._store.listed and listed - voters == {announcement.node_id} and len(voters - listed) == 1:
+            return (voters - listed).pop()
         return None
 
     def _member_refusal(
@@ -236,6 +250,8 @@ class Admission:
             if known.peer == node.peer or (former is not None and former.start == announcement.start):
                 # The recorded addresses work, and an operator may have chosen them.
                 node = received.node = replace(known, tags=node.tags)
+        if announcement.start == self._identity.start and known is not None and known.peer == node.peer:
+            return  # the leader itself, which need not reach its own address
         try:
             hello = await peers.hello(node_id, node, timeout)
         except (RaftError, TimeoutError) as error:
