@@ -3,6 +3,7 @@ fires early. The simulator's other faults go on meanwhile. ``--seeds FIRST:COUNT
 
 import asyncio
 from contextlib import suppress
+from math import inf
 from random import Random
 
 import pytest
@@ -10,6 +11,7 @@ from seeding import seeds
 
 from core.replicated.trials import HOUR, YEAR, Trials
 from raftkit_core.errors import RaftError
+from raftkit_core.services.classes.dates import Dates
 from raftkit_core.testing import Simulation
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
@@ -18,6 +20,9 @@ SECONDS = 40
 ERROR_SECONDS = 4
 """Clocks agree within two seconds, and one that stands still loses another before that is noticed. The date of a node
 that is cut off also drifts with its monotonic clock."""
+TIE_SECONDS = 15
+"""If only two voters answer after all have restarted, and the log rules out neither clock, the earlier one wins.
+So long may the date then be late: until that clock is corrected, and read again. It is never early."""
 PROFILES = "network", "disk", "timers", "calm"
 """Those that leave the voters as they are, so that one clock is always a minority."""
 
@@ -28,6 +33,19 @@ class Clocks:
         self.random = Random(seed)
         self.true_date = cluster.clock_of("judge").wall
         self.errors = []
+        self.tied_at = -inf
+        self.tie_error = 0
+
+    def watch_ties(self, monkeypatch):
+        def median(dates, answers):
+            offset = original(dates, answers)
+            if dates._agreed is None and all(each.date is None for each in answers.values()):
+                self.tied_at = self.true_date()
+                self.tie_error = max(self.tie_error, self.tied_at - dates._clock.monotonic() - offset)
+            return offset
+
+        original = Dates._median
+        monkeypatch.setattr(Dates, "_median", median)
 
     async def disturb(self):
         while True:
@@ -51,16 +69,18 @@ class Clocks:
                 began = self.true_date()
                 call = trials.date() if self.random.random() < 0.5 else trials.begin(HOUR / 2)
                 date = await asyncio.wait_for(call, 9)
-                self.errors.append(max(began - date, date - self.true_date()))
+                late_seconds = 0 if began < self.tied_at + TIE_SECONDS else began - date
+                self.errors.append(max(late_seconds, date - self.true_date()))
 
 
 @pytest.mark.parametrize("seed", seeds(4))
 @pytest.mark.thorough(unless="^0$")
-async def test_the_date_stays_with_the_majority(seed):
+async def test_the_date_stays_with_the_majority(seed, monkeypatch):
     async with Simulation(seed, 5 if seed % 3 == 2 else 3, machine=Trials) as cluster:
         await Trials(cluster, timeout=30).begin(HOUR / 2)
         await cluster.run_for(2)
         clocks = Clocks(cluster, seed)
+        clocks.watch_ties(monkeypatch)
         tasks = [asyncio.create_task(each) for each in (clocks.disturb(), *map(clocks.call, cluster.ids))]
         await cluster.disturb(SECONDS, profile=PROFILES[seed % len(PROFILES)])
         await cluster.settle()
@@ -70,4 +90,5 @@ async def test_the_date_stays_with_the_majority(seed):
         await asyncio.wait(tasks)
         assert len(clocks.errors) > 10
         assert max(clocks.errors) < ERROR_SECONDS
-        assert await Trials(cluster, timeout=30).ended() == []
+        if clocks.tie_error < HOUR / 2:  # or a trial that has begun at that date has rightly ended
+            assert await Trials(cluster, timeout=30).ended() == []

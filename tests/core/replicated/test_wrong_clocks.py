@@ -118,6 +118,21 @@ async def test_of_two_voters_that_start_together_the_earlier_date_wins():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("error", [YEAR, -YEAR])
+async def test_after_a_power_cut_two_voters_take_no_date_from_before_the_last_command(error):
+    async with Simulation(0, 3, machine=Trials) as cluster:
+        await Trials(cluster).begin(30 * DAY)
+        await cluster.run_for(2)
+        for node in cluster.ids:
+            cluster.crash(node)
+        cluster.clock_of("n1").set_wall(error)
+        for node in "n1", "n2":
+            await cluster.restart(node)
+        await let_lead(cluster, "n1")
+        assert await Trials(cluster).begin(30 * DAY) == date_of(cluster, "n2")
+
+
+@pytest.mark.slow
 async def test_a_wrong_clock_is_outvoted_once_others_vote():
     async with Simulation(0, 3, voters=1, machine=Trials) as cluster:
         cluster.clock_of("n1").set_wall(YEAR)

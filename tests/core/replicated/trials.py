@@ -10,10 +10,12 @@ YEAR = 365 * DAY
 
 
 class Trials(Replicated, name="trials/1"):
+    begun: int
     late_seconds: list[int]
 
     @command
     def begin(self, seconds: float = YEAR / 2) -> float:
+        self.begun += 1
         end = self.now + timedelta(seconds=seconds)
         self.at(end).end(end)
         return self.now.timestamp()

@@ -7,6 +7,8 @@ from operator import itemgetter
 
 from msgspec.msgpack import decode, encode
 
+from raftkit_core.replicated.leader.effects import decode_effect
+
 BATCH_OVERHEAD_BYTES = 180
 """The memory that Python needs for a batch besides its bytes."""
 
@@ -29,6 +31,11 @@ class RecentEffects:
     def last(self) -> int:
         """A reader that has reached this index has had every change."""
         return self._batches[-1][0] if self._batches else self.floor
+
+    @property
+    def last_date(self) -> float:
+        """When the data was last changed; 0 if that is not known, as right after a snapshot is loaded."""
+        return max((decode_effect(effect).date for _, effect in self.after(self.last - 1)), default=0)
 
     def add(self, indexes: list[int], effects: list[bytes]) -> None:
         table = encode((indexes, [*map(len, effects)]))

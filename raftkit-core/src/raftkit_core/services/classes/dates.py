@@ -7,7 +7,9 @@ get the same date. A round ends in one of three ways:
 1. A quorum agrees with the node's own clock, which it then *trusts*. So does the only voter of a cluster.
 2. A quorum agrees with the date so far, which goes on.
 3. Otherwise the median decides. Each silent voter counts as the date so far, and so does the decider of a tie. So a
-   clock that has jumped loses. Without any date so far the earlier one wins, because a late timer can still fire.
+   clock that has jumped loses. Without any date so far the earlier one wins, because a late timer can still fire. But
+   one before the last command in the log is out, as after a boot without a battery: a timer that was set by it would
+   fire early.
 
 Calls wait for a round after the node's start, after a change of the voters, and when a trusted clock leaves the date.
 That may be a fault, or all machines may have been paused, which stops their monotonic clocks. A node without a leader
@@ -60,6 +62,7 @@ class Dates:
         self._core = core
         self._engine = core.engine
         self._clock = core.clock
+        self._recent = machine.recent
         self._membership: Membership | None = None
         self._others: tuple[NodeId, ...] = ()
         """The other voters."""
@@ -189,11 +192,16 @@ class Dates:
             if (offset := self._confirmed(answers)) is not None:
                 self._settle(offset)
                 return True
-        if self._engine.effective.is_quorum({self._host.node_id, *answers}):
-            self._settle(self._median(answers))
-        else:
+        if not self._engine.effective.is_quorum({self._host.node_id, *answers}):
             self._note_failure(began if had_leader and self._has_leader() else None)
+        elif self._agreed is not None or self._has_applied_log():
+            self._settle(self._median(answers))
         return True
+
+    def _has_applied_log(self) -> bool:
+        """Until then, a node that has started does not know the date of the last command. Its calls wait anyway."""
+        applied = self._core.worker.applied
+        return self._has_leader() and applied is not None and applied.term == self._engine.vote.term
 
     def _begin_reading(self, node: NodeId) -> asyncio.Task[_Offsets | None]:
         """A reading outlasts its round, so that it does not break off a connection that is being opened."""
@@ -245,9 +253,11 @@ class Dates:
         offsets = list(self._clocks(answers).values())
         so_far = self._agreed
         if so_far is None:  # a node that starts takes it from another
-            so_far = min((each.date for each in answers.values() if each.date is not None), default=None)
-        if so_far is None:
-            return median_low(offsets)
+            earliest = self._recent.last_date - self._clock.monotonic() - TOLERANCE_SECONDS
+            dates = [each.date for each in answers.values() if each.date is not None and each.date >= earliest]
+            if not dates:
+                return median_low([each for each in offsets if each >= earliest] or offsets)
+            so_far = min(dates)
         offsets += [so_far] * (len(self._others) - len(answers))
         if len(offsets) % 2 == 0:
             offsets.append(so_far)
