@@ -33,6 +33,7 @@ from raftkit_core import Config, Node, open_raft
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import Fatal, OutcomeUnknown, TransferFailed, WaitTimeout
 from raftkit_core.kv.codec import KvCodec
+from raftkit_core.storage.snapshot_format import SnapshotCheck
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.keys import ALL_KEYS
 from raftkit_core.types.security import Security
@@ -78,6 +79,10 @@ def described(value, name=""):
     match value:
         case str():
             return re.sub(r":\d{4,5}\b", ":PORT", value)
+        case bytes() if value.startswith(b"raftkit-snapshot/"):  # it has random ids
+            check = SnapshotCheck()
+            check.feed(value)
+            return f"an intact snapshot of {check.finish().header.machine}"
         case bytes() | bytearray() | memoryview():
             return repr(bytes(value))
         case float():
