@@ -94,6 +94,7 @@ def test_a_stolen_key_is_shut_out(tmp_path):
         set_up(machines)
         assert "refused" not in machines.run(attempt.replace("old-", "")).stdout
         machines.read(section("operate/security.md", "Replace the CA") + procedure)
+        wait_until(lambda: "refused" in machines.run(attempt).stdout)  # the node reads its files every few seconds
         assert re.fullmatch(r"curl: \((35|52|55|56)\) .*\nrefused\n", machines.run(attempt).stdout)
         assert "refused" not in machines.run(attempt.replace("old-", "")).stdout
 
