@@ -158,7 +158,7 @@ def test_a_shipped_program_grows_hides_a_killed_leader_replaces_a_machine_and_sa
 
 
 def test_a_shipped_program_outlives_a_deploy_with_a_migration(tmp_path):
-    if reason := containers.why_not():
+    if reason := containers.why_not():  # each machine needs a network namespace
         pytest.skip(reason)
     (added,) = re.findall(r"(?ms)^```py\n(.*?)^```", section("guides/ship.md", "An upgrade with a migration"))
     inventory = saved_files()["inventory.py"].replace("import Replicated,", "import migration, Replicated,")
@@ -186,7 +186,7 @@ def test_a_shipped_program_outlives_a_deploy_with_a_migration(tmp_path):
 
 
 def test_a_customer_follows_each_row_of_the_way_back(tmp_path):
-    if reason := containers.why_not():
+    if reason := containers.why_not():  # each machine needs a network namespace
         pytest.skip(reason)
     earlier = saved_files()["inventory.py"]
     wrong = "\n    @migration(1)\n    def spoil(self) -> None:\n        self.stock['bolt'] = 9000\n"

@@ -204,7 +204,7 @@ class Dates:
         return self._has_leader() and applied is not None and applied.term == self._engine.vote.term
 
     def _begin_reading(self, node: NodeId) -> asyncio.Task[_Offsets | None]:
-        """A reading outlasts its round, so that it does not break off a connection that is being opened."""
+        """A reading goes on after its round ends, because cancelling it would abort a connection that is opening."""
         task = asyncio.Task(self._read(node))
         self._readings[task] = None
         task.add_done_callback(self._readings.pop)
